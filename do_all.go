@@ -41,8 +41,8 @@ func (c Client) DoAll(ctx context.Context, names []string, value string, fn func
 		return err
 	}
 	inner := all.under(held)
-	if inner.Err() != nil { // a lock was lost while DoAll acquired the others
-		return context.Cause(inner)
+	if inner.Err() != nil { // ctx has ended, or a lock was lost while DoAll acquired the others
+		return withErrOf(ctx, context.Cause(inner))
 	}
 	tokens := make([]int64, len(names))
 	for i, name := range names {
