@@ -27,7 +27,7 @@ func TestVersions(t *testing.T) {
 	folder := filepath.Join(root(t), "tests", "compat")
 	worker, slots := build(t, folder, "./worker"), build(t, folder, "./worker", "-tags=slots")
 	once, schedule := build(t, folder, "./ticks"), build(t, folder, "./ticks", "-tags=schedule")
-	for _, commit := range []string{firstLocks, firstSemaphores, released, latest} {
+	for _, commit := range []string{firstLocks, firstSemaphores, released, firstShares, latest} {
 		before := checkout(t, commit)
 		for _, program := range []string{"worker", "ticks"} {
 			require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))
@@ -42,23 +42,25 @@ func TestVersions(t *testing.T) {
 		earlierSlots, earlierOnce := build(t, before, "./worker", "-tags=slots"), build(t, before, "./ticks")
 		t.Run(commit[:7]+" in the queue for a slot", func(t *testing.T) { testQueue(t, earlierSlots, slots, slots) })
 		t.Run(commit[:7]+" in contention for slots", func(t *testing.T) { testContention(t, earlierSlots, slots) })
-		t.Run(commit[:7]+" with Once", func(t *testing.T) { testTicks(t, 20, earlierOnce, once) })
+		t.Run(commit[:7]+" with Once", func(t *testing.T) { testTicks(t, time.Minute, earlierOnce, once) })
 		if commit == firstSemaphores { // it has no Schedule
 			continue
 		}
 		earlierSchedule := build(t, before, "./ticks", "-tags=schedule")
-		t.Run(commit[:7]+" with Schedule", func(t *testing.T) { testTicks(t, 18, earlierSchedule, schedule) })
+		t.Run(commit[:7]+" with Schedule", func(t *testing.T) { testTicks(t, 0, earlierSchedule, schedule) })
 	}
 }
 
-// Clients of two versions run the same job, three of each. Each tick has one run.
-func testTicks(t *testing.T, ticks int, programs ...string) {
+// Clients of two versions run the same job, and the first run of each client fails. No tick runs
+// again after it has succeeded. If interval is not 0, it is the time between two ticks, and none of
+// them may be left out.
+func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	t.Parallel()
-	const clients = 3 // of each version
+	const clients, runs = 3, 3 // of each version, and successful ones of each client
 	name, store := etcdtest.NewName(), filepath.Join(t.TempDir(), "store")
 	var running []*exec.Cmd
 	for i := range clients * len(programs) {
-		cmd := exec.Command(programs[i%len(programs)], strings.Join(machines, ","), name, strconv.Itoa(i), store, strconv.Itoa(ticks))
+		cmd := exec.Command(programs[i%len(programs)], strings.Join(machines, ","), name, strconv.Itoa(i), store, strconv.Itoa(runs))
 		cmd.Stderr = os.Stderr
 		require.NoError(t, cmd.Start())
 		t.Cleanup(func() {
@@ -72,14 +74,22 @@ func testTicks(t *testing.T, ticks int, programs ...string) {
 	}
 	text, err := os.ReadFile(store)
 	require.NoError(t, err)
-	var ran []int
+	var finished int64 // the last tick, in ms
+	outcomes := map[bool]int{}
 	for line := range strings.Lines(string(text)) {
-		tick, err := strconv.Atoi(strings.TrimSpace(line))
+		var tick int64
+		var succeeded bool
+		_, err := fmt.Sscan(line, &tick, &succeeded)
 		require.NoError(t, err)
-		ran = append(ran, tick)
+		require.Greater(t, tick, finished, "%s", text)
+		if interval > 0 && finished > 0 {
+			require.Equal(t, finished+interval.Milliseconds(), tick, "%s", text)
+		}
+		if outcomes[succeeded]++; succeeded {
+			finished = tick
+		}
 	}
-	require.Len(t, ran, ticks)
-	require.IsIncreasing(t, ran)
+	require.Equal(t, map[bool]int{false: len(running), true: len(running) * runs}, outcomes)
 }
 
 // Clients of two versions alternate in a queue. Each holds the lock in its turn, unless it was

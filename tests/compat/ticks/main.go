@@ -1,13 +1,15 @@
 // Command ticks runs a job once for each tick. Tests build it with several versions of locker.
 //
-//	ticks ENDPOINTS NAME VALUE STORE TICKS
+//	ticks ENDPOINTS NAME VALUE STORE RUNS
 //
-// The job appends the tick to the file STORE. With the build tag schedule, the ticks are times of
-// Schedule.
+// The first run of the job fails. The program ends after RUNS more, because on a busy machine one
+// client would otherwise do all of them. Each run appends its tick, and whether it has succeeded,
+// to the file STORE. With the build tag schedule, the ticks are times of Schedule.
 package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"strconv"
@@ -24,6 +26,8 @@ func main() {
 	}
 }
 
+var errFirst = errors.New("the first run fails")
+
 func run(endpoints []string) error {
 	const timeout, ttl = 10, 60 // seconds
 	client, err := locker.New(endpoints, timeout, ttl, context.Background())
@@ -31,33 +35,44 @@ func run(endpoints []string) error {
 		return err
 	}
 	defer client.Close()
-	ticks, err := strconv.Atoi(os.Args[5])
+	wanted, err := strconv.Atoi(os.Args[5])
 	if err != nil {
 		return err
 	}
-	return work(client, os.Args[2], os.Args[3], ticks)
+	ctx, end := context.WithCancel(context.Background())
+	defer end()
+	runs := 0
+	return work(ctx, client, os.Args[2], os.Args[3], func(tick time.Time) error {
+		if runs++; runs == 1 {
+			return errors.Join(errFirst, note(tick, false))
+		}
+		if runs > wanted {
+			end()
+		}
+		return note(tick, true)
+	})
 }
 
-// work runs the job until all ticks are done. With the build tag schedule, it does a sixth of the
-// runs.
-var work = func(client locker.Client, name, value string, ticks int) error {
-	for i := 1; i <= ticks; i++ {
-		tick := time.Date(2020, 1, 1, 0, i, 0, 0, time.UTC)
-		_, err := client.Once(context.Background(), name, value, tick, func(context.Context, int64) error { return note(int64(i)) })
-		if err != nil {
+// work runs the job until ctx ends.
+var work = func(ctx context.Context, client locker.Client, name, value string, job func(tick time.Time) error) error {
+	for tick := time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC); ctx.Err() == nil; {
+		_, err := client.Once(context.Background(), name, value, tick, func(context.Context, int64) error { return job(tick) })
+		if err == nil {
+			tick = tick.Add(time.Minute)
+		} else if !errors.Is(err, errFirst) {
 			return err
 		}
 	}
 	return nil
 }
 
-// note appends a tick to the file.
-func note(tick int64) error {
+// note appends a run to the file.
+func note(tick time.Time, succeeded bool) error {
 	file, err := os.OpenFile(os.Args[4], os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
 	if err != nil {
 		return err
 	}
 	defer file.Close()
-	_, err = fmt.Fprintln(file, tick)
+	_, err = fmt.Fprintln(file, tick.UnixMilli(), succeeded)
 	return err
 }

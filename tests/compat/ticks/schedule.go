@@ -18,19 +18,9 @@ func (often) Next(t time.Time) time.Time {
 	return t.Truncate(interval).Add(interval)
 }
 
-// Each of the six replicas ends after its part of the runs. On a busy machine, one of them would
-// otherwise do all of them.
 func init() {
-	work = func(client locker.Client, name, value string, ticks int) error {
-		ctx, end := context.WithCancel(context.Background())
-		defer end()
-		runs := 0
-		err := client.Schedule(ctx, name, value, often{}, func(_ context.Context, tick time.Time, _ int64) error {
-			if runs++; runs == ticks/6 {
-				end()
-			}
-			return note(tick.UnixMilli())
-		})
+	work = func(ctx context.Context, client locker.Client, name, value string, job func(tick time.Time) error) error {
+		err := client.Schedule(ctx, name, value, often{}, func(_ context.Context, tick time.Time, _ int64) error { return job(tick) })
 		if errors.Is(err, context.Canceled) {
 			return nil
 		}
