@@ -5,6 +5,7 @@ import (
 	"maps"
 	"os"
 	"os/exec"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -17,8 +18,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// changed names the released tests that today's code need not pass, each with the reason.
-var changed = map[string]string{
+// changed names the tests of each version that today's code need not pass, each with the reason.
+var changed = map[string]map[string]string{released: {
 	"TestOddArguments": "A TTL of more than a year is refused, because it is a time.Duration by mistake.",
 	"TestTTL_Duration": "The same.",
 
@@ -30,7 +31,11 @@ var changed = map[string]string{
 	"TestHolders":           "It compares whole values, and Holder has the new field LeaseID.",
 	"TestFollow":            "The same.",
 	"TestSemaphore_Holders": "The same.",
-}
+}, latest: {
+	"TestSchedule_Changed": "After a change of the schedule, no run begins at once.",
+	"TestShare_FnPanics":   "It calls runtime.Goexit in place of a panic, and that counts as a return.",
+	"TestReport_JSON":      "The error of a wait behind another goroutine of the client names the holder.",
+}}
 
 // Today's code passes the tests of earlier versions that use the library as programs do. The first
 // ones are a program for the original package. Package peers has the tests of etcd's Mutex and
@@ -44,11 +49,17 @@ func TestReleasedTests(t *testing.T) {
 		{firstSemaphores, "tests", "./compat/peers", []string{"tests/peers/*.go"}},
 		{released, ".", ".", []string{"*_test.go", "internal/request/*.go"}}, // the helpers of that time need this package
 		{released, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
+		{latest, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
+		{latest, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
+		{latest, "examples/service", ".", []string{"examples/service/*.go", "internal/request/*.go"}},
+		{latest, "extra/gocron", ".", []string{"extra/gocron/*_test.go", "internal/request/*.go"}},
+		{latest, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go", "internal/request/*.go"}},
 	} {
-		t.Run(c.commit[:7]+" "+c.pkg, func(t *testing.T) {
+		t.Run(c.commit[:7]+" "+path.Join(c.module, c.pkg), func(t *testing.T) {
 			program := filepath.Join(t.TempDir(), "released.test")
 			run(t, exec.CommandContext(t.Context(), "go", "test", "-C", filepath.Join(root(t), c.module), "-vet=off", "-overlay", overlay(t, c.commit, c.files), "-c", "-o", program, c.pkg))
-			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.skip=^("+strings.Join(slices.Collect(maps.Keys(changed)), "|")+")$")
+			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip=^("+strings.Join(slices.Collect(maps.Keys(changed[c.commit])), "|")+")$")
+			cmd.Dir = filepath.Join(root(t), c.module)
 			cmd.Env = append(os.Environ(), "LOCKER_ENDPOINTS="+strings.Join(machines, ","))
 			out, err := cmd.CombinedOutput()
 			assert.NoError(t, err, "%s", out)
