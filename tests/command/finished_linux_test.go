@@ -92,22 +92,36 @@ func TestKilled_ByName(t *testing.T) {
 	script := executable(t, "#!/bin/bash\n"+l.script()+"sleep 300; true\n")
 	start(t, machines, "run", name, "--", script)
 	etcdtest.ReceiveWithin(t, l.began, soon)
-	etcdtest.EventuallyWithin(t, soon, "the script has started a process", func() bool { return len(l.processes()) == 2 })
+	var named []int
+	etcdtest.EventuallyWithin(t, soon, "the script has started a process, and only the script and `locker run` have its name", func() bool {
+		if len(l.processes()) != 2 {
+			return false
+		}
+		named = withArgument(t, script) // the new process has the name, too, until it executes its program
+		return len(named) == 2
+	})
 	beside := rival(t, name, l)
+	for _, pid := range named {
+		if err := unix.Kill(pid, unix.SIGKILL); err != unix.ESRCH { // the end of one ends the other
+			require.NoError(t, err)
+		}
+	}
+	require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+}
+
+// withArgument returns the processes whose command line contains a text.
+func withArgument(t *testing.T, text string) (pids []int) {
 	files, err := filepath.Glob("/proc/[0-9]*/cmdline")
 	require.NoError(t, err)
-	killed := 0
 	for _, file := range files {
-		if line, _ := os.ReadFile(file); strings.Contains(string(line), script) {
+		if line, _ := os.ReadFile(file); strings.Contains(string(line), text) {
 			var pid int
 			_, err := fmt.Sscanf(file, "/proc/%d/", &pid)
 			require.NoError(t, err)
-			require.NoError(t, unix.Kill(pid, unix.SIGKILL))
-			killed++
+			pids = append(pids, pid)
 		}
 	}
-	require.Equal(t, 2, killed)
-	require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+	return pids
 }
 
 // A tick is stored for as long as the lock lasts, because otherwise a finished job runs again.
