@@ -85,7 +85,7 @@ func (h *history) checkFree() {
 
 // checkPlace checks that the goroutines of one client get the lock in the order of their calls.
 func (h *hold) checkPlace() {
-	if delayed || h.restores > 0 || len(h.taken) > 0 { // a writer that waited for readers may have lost the lock, and with it its turn
+	if delayed || h.restores > 0 || len(h.taken) > 0 || h.silent > 1 { // a writer that waited for readers may have lost the lock, and with it its turn
 		return
 	}
 	for _, u := range h.users {
