@@ -63,6 +63,7 @@ type Cluster struct {
 	stderr    *bytes.Buffer // read only after cmd.Wait
 	stdin     io.WriteCloser
 	endpoints []string
+	dir       string
 
 	mu     sync.Mutex // held for one command and its answer
 	stdout *bufio.Reader
@@ -71,6 +72,7 @@ type Cluster struct {
 // answer is a line that the program prints.
 type answer struct {
 	Endpoints []string `json:"endpoints"`
+	Dir       string   `json:"dir"`
 	Leader    int      `json:"leader"`
 	Error     string   `json:"error"`
 }
@@ -102,7 +104,7 @@ func Start(ctx context.Context, opts Options) (*Cluster, error) {
 	if !stop() || err != nil {
 		return nil, fmt.Errorf("start cluster: %w", errors.Join(ctx.Err(), err, c.Close()))
 	}
-	c.endpoints = up.Endpoints
+	c.endpoints, c.dir = up.Endpoints, up.Dir
 	return c, nil
 }
 
@@ -158,6 +160,12 @@ var build = sync.OnceValues(func() (program string, err error) {
 
 // Endpoints are the client URLs of all members, in order.
 func (c *Cluster) Endpoints() []string { return c.endpoints }
+
+// Log returns the warnings and errors that a member has logged so far, one JSON object per line.
+func (c *Cluster) Log(member int) (string, error) {
+	text, err := os.ReadFile(filepath.Join(c.dir, fmt.Sprintf("m%d.log", member)))
+	return string(text), err
+}
 
 // Kill ends members as SIGKILL does.
 func (c *Cluster) Kill(members ...int) error { return c.do("kill", members...) }

@@ -24,27 +24,37 @@ func Metric(ctx context.Context, name string, endpoints ...string) (sum float64,
 }
 
 func metricAt(ctx context.Context, endpoint, name string) (float64, error) {
+	all, err := Metrics(ctx, endpoint)
+	value, found := all[name]
+	if err == nil && !found {
+		err = errors.New("no such series")
+	}
+	return value, err
+}
+
+// Metrics returns all series of the member at an endpoint, keyed by name and labels.
+func Metrics(ctx context.Context, endpoint string) (map[string]float64, error) {
 	if !strings.Contains(endpoint, "://") {
 		endpoint = "http://" + endpoint
 	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, endpoint+"/metrics", nil)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
-	req.Close = true // a connection that is kept would count as an open file, or not
+	req.Close = true // an idle connection would distort tests that count open files
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	defer resp.Body.Close()
-	lines := bufio.NewScanner(resp.Body)
+	all, lines := map[string]float64{}, bufio.NewScanner(resp.Body)
 	for lines.Scan() {
-		if value, found := strings.CutPrefix(lines.Text(), name+" "); found {
-			return strconv.ParseFloat(value, 64)
+		line := lines.Text()
+		if i := strings.LastIndexByte(line, ' '); i > 0 && line[0] != '#' {
+			if all[line[:i]], err = strconv.ParseFloat(line[i+1:], 64); err != nil {
+				return nil, err
+			}
 		}
 	}
-	if err := lines.Err(); err != nil {
-		return 0, err
-	}
-	return 0, errors.New("there is none")
+	return all, lines.Err()
 }

@@ -30,12 +30,13 @@ type Member struct {
 	receiving sync.WaitGroup // goroutines that read the requests of watch streams
 
 	// Guarded by Cluster.mu:
-	lags    bool // set by Lag
-	paused  bool
-	stale   *stale   // not nil while the member has missed an election
-	view    *store   // what the member knows while it is behind; otherwise nil
-	missed  []change // what was committed since view
-	streams []*watchStream
+	lags     bool // set by Lag
+	paused   bool
+	isolated bool     // set by Isolate
+	stale    *stale   // not nil while the member has missed an election
+	view     *store   // what the member knows while it is behind; otherwise nil
+	missed   []change // what was committed since view
+	streams  []*watchStream
 }
 
 // stale is what a member that was paused still believes.
@@ -47,10 +48,10 @@ type stale struct {
 
 // Serve answers the requests that arrive at a listener, until stop is called. stop ends all
 // connections and waits for all goroutines.
-func (m *Member) Serve(l net.Listener) (stop func()) {
+func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) {
 	const overhead = 512 << 10                                     // etcd accepts so many bytes more than it can commit
 	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second} // more of them end a connection, as in etcd
-	server := grpc.NewServer(grpc.MaxRecvMsgSize(maxRequestBytes+overhead), grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(pings))
+	server := grpc.NewServer(append(opts, grpc.MaxRecvMsgSize(maxRequestBytes+overhead), grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(pings))...)
 	pb.RegisterKVServer(server, m)
 	pb.RegisterLeaseServer(server, m)
 	pb.RegisterWatchServer(server, m)
@@ -74,6 +75,20 @@ func (m *Member) Lag(lags bool) {
 	m.lags = lags
 	m.update()
 }
+
+// Isolate partitions the member from its peers, or heals the partition. Clients can still reach an
+// isolated member: its serializable reads and watches are stale, and all other requests hang. While
+// the leader is isolated, nothing is committed until ElectLeader is called.
+func (m *Member) Isolate(isolated bool) {
+	m.cluster.mu.Lock()
+	defer m.cluster.mu.Unlock()
+	m.isolated = isolated
+	m.update()
+	m.cluster.revokeExpired()
+}
+
+// votes reports whether the member counts toward quorum.
+func (m *Member) votes() bool { return !m.paused && !m.isolated }
 
 // Pause stops the member, as SIGSTOP does: requests wait for Resume. While the leader is paused,
 // nothing is committed until ElectLeader is called.
@@ -132,12 +147,12 @@ func (m *Member) learnTerm() {
 // restart puts the member into the state of one that has just started on the data of the cluster.
 func (m *Member) restart() {
 	m.learnTerm()
-	m.lags, m.paused, m.view, m.missed = false, false, nil, nil
+	m.lags, m.paused, m.isolated, m.view, m.missed = false, false, false, nil, nil
 }
 
-// update acts on a change of lags, paused or stale.
+// update acts on a change of lags, paused, isolated or stale.
 func (m *Member) update() {
-	switch behind := m.lags || m.paused || m.stale != nil; {
+	switch behind := m.lags || !m.votes() || m.stale != nil; {
 	case behind && m.view == nil:
 		m.view = m.cluster.store.clone()
 	case !behind && m.view != nil:
@@ -205,7 +220,7 @@ func (m *Member) awaitRunning(ctx context.Context) error {
 
 // awaitLeader blocks until the member can pass a request on to a leader that can commit.
 func (m *Member) awaitLeader(ctx context.Context) error {
-	return m.await(ctx, func() bool { return m.paused || m.stale != nil || !m.cluster.canCommit() })
+	return m.await(ctx, func() bool { return !m.votes() || m.stale != nil || !m.cluster.canCommit() })
 }
 
 // awaitApplied blocks until the member has applied all that is committed, as it does before it
