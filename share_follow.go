@@ -35,8 +35,9 @@ func (c Client) FollowShare(ctx context.Context, name string, fn func(workers ma
 }
 
 func (c Client) followShare(outer context.Context, prefix string, fn func(workers map[int]string) error) error {
-	if _, err := c.core.Read(prefix); err != nil { // no key has this name, but etcd refuses the read if a right is missing
-		return err
+	// FollowAll retries rejected requests, so check up front that the user may read the partitions.
+	if err := c.core.CheckReadable(outer, prefix); err != nil {
+		return cmp.Or(outer.Err(), err)
 	}
 	ctx, end := context.WithCancelCause(outer)
 	defer end(nil)
