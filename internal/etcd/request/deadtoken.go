@@ -85,7 +85,6 @@ func (t *tokens) replace() {
 		return
 	}
 	s.Cancel()
-	t.own.done()
 }
 
 // requestWithoutToken sends a login without a name, which etcd refuses after a read from a quorum.

@@ -86,7 +86,7 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 			unknown = err
 		}
 		if refused && (err == nil || TokenRefused(err)) {
-			k.conn.askAll()
+			k.conn.recheck()
 		}
 		refused = TokenRefused(err)
 	})

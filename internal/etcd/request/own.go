@@ -52,6 +52,14 @@ func (o *ownLogins) done() {
 	}
 }
 
+// streamOpened records that the etcd client has opened a stream, for which it has logged in unless
+// it has ShareToken.
+func (t *tokens) streamOpened() {
+	if t.conn.NeedsTokens() {
+		t.own.done()
+	}
+}
+
 // since reports whether the etcd client has logged in since then.
 func (o *ownLogins) since(start time.Time) bool {
 	o.mu.Lock()
@@ -71,7 +79,7 @@ func (o *ownLogins) await(ctx context.Context, c *Conn) error {
 	defer cancel()
 	_, err := c.Renewals.get(until, "")
 	if syncutil.Closed(wanted) {
-		c.askAll() // a member of another cluster refuses each token
+		c.recheck() // a member of another cluster rejects every token
 		return nil
 	}
 	return err

@@ -65,7 +65,6 @@ func (o *Opener[T]) get(ctx context.Context, avoid string) (*result[*Stream[T]],
 		if err != nil {
 			return nil, err
 		}
-		o.conn.tokens.own.done()
 		return s, nil
 	})
 }
@@ -86,6 +85,7 @@ func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempt
 			cancel()
 			return nil, err
 		}
+		o.conn.tokens.streamOpened()
 		member := ""
 		if p, ok := peer.FromContext(client.Context()); ok {
 			member = p.Addr.String()

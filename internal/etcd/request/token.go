@@ -138,9 +138,10 @@ func TokenRefused(err error) bool {
 // know a new token yet. Etcd's client then sends the request to the next member.
 const youth = time.Second
 
-// refused records that a member has refused a token.
+// refused records that a member has rejected a token. While the endpoints belong to two clusters,
+// one of them rejects every token, so logging in again would not help.
 func (t *tokens) refused(used *token) {
-	if used != nil && time.Since(used.got) >= youth {
+	if used != nil && time.Since(used.got) >= youth && !t.conn.isMixed() {
 		t.shared.forget(used)
 	}
 }

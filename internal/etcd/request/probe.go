@@ -1,0 +1,139 @@
+package request
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+)
+
+const (
+	// probeTimeout is how long a member may take to respond to a probe.
+	probeTimeout = time.Minute
+
+	// probeLoginInterval is the shortest time between two logins that only serve to identify a
+	// cluster which the client already rejects.
+	probeLoginInterval = 30 * time.Second
+
+	// noLease makes a probe check only the cluster ID.
+	noLease = 0
+)
+
+// probeEndpoints finds out which cluster each endpoint belongs to. It only reads, and on a healthy
+// cluster none of its requests fails.
+func (c *Conn) probeEndpoints(lease int64) {
+	ctx, cancel := context.WithTimeout(c.tokens.life, probeTimeout)
+	defer cancel()
+	var probes sync.WaitGroup
+	for _, endpoint := range c.Etcd.Endpoints() {
+		probes.Go(func() { c.probe(c.tokens.mark(ctx), endpoint, lease) })
+	}
+	probes.Wait()
+}
+
+// probe uses a connection of its own, because gRPC doesn't let a request choose its member.
+func (c *Conn) probe(ctx context.Context, endpoint string, lease int64) {
+	member := c.dial(ctx, endpoint)
+	if member == nil {
+		return
+	}
+	defer member.Close()
+	header, missing, err := lookUp(ctx, member, lease)
+	if TokenRefused(err) {
+		header = c.headerOfRejection(ctx, member)
+	}
+	if c.observeCluster(header.GetClusterId()) == nil && missing && c.confirmMissing(ctx, member, lease) {
+		c.observeTwin()
+	}
+}
+
+// dial connects to one endpoint. It returns nil if that fails or ctx is done.
+//
+// With grpc.WithBlock, clientv3 keeps dialing a member that is down, and only closing the etcd
+// client is sure to stop it. So nothing waits for this goroutine, and each endpoint has at most one.
+func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
+	if _, busy := c.dialing.LoadOrStore(endpoint, struct{}{}); busy {
+		return nil
+	}
+	dialed := make(chan *grpc.ClientConn)
+	go func() {
+		member, _ := c.Etcd.Dial(endpoint) // nil on error
+		c.dialing.Delete(endpoint)
+		select {
+		case dialed <- member:
+		case <-ctx.Done():
+			if member != nil {
+				member.Close()
+			}
+		}
+	}()
+	select {
+	case member := <-dialed:
+		return member
+	case <-ctx.Done():
+		return nil
+	}
+}
+
+// lookUp returns the header of a member's response, and whether the member doesn't know the lease.
+func lookUp(ctx context.Context, member *grpc.ClientConn, lease int64) (header *pb.ResponseHeader, missing bool, err error) {
+	if lease == noLease {
+		resp, err := withoutLogin(ctx, pb.NewKVClient(member).Txn, &pb.TxnRequest{})
+		return resp.GetHeader(), false, err
+	}
+	resp, err := withoutLogin(ctx, pb.NewLeaseClient(member).LeaseTimeToLive, &pb.LeaseTimeToLiveRequest{ID: lease})
+	return resp.GetHeader(), err == nil && resp.TTL < 0, err
+}
+
+// confirmMissing reports whether a member that has missed a lease belongs to another cluster. A
+// member of the same cluster can miss a lease that was granted a moment ago, so a linearizable read
+// first makes it catch up. The lease may also have expired or been revoked, so it must be seen
+// alive between two misses.
+func (c *Conn) confirmMissing(ctx context.Context, member *grpc.ClientConn, lease int64) bool {
+	missing := func() bool {
+		_, missing, _ := lookUp(ctx, member, lease)
+		return missing
+	}
+	read := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte{0}, CountOnly: true}}}
+	_, err := withoutLogin(ctx, pb.NewKVClient(member).Txn, &pb.TxnRequest{Success: []*pb.RequestOp{read}})
+	caughtUp := err == nil || errors.Is(Error(err), rpctypes.ErrPermissionDenied) // etcd checks permissions last
+	return caughtUp && missing() && c.leaseExists(ctx, lease) && missing()
+}
+
+// leaseExists reports whether any member knows a lease. gRPC picks the members in turn.
+func (c *Conn) leaseExists(ctx context.Context, lease int64) bool {
+	for range 2 * c.Members() {
+		r := do(Limit{Ctx: ctx, Deadline: time.Now().Add(probeTimeout)}, c, func(ctx context.Context) (*pb.LeaseTimeToLiveResponse, error) {
+			return c.Lease.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: lease})
+		})
+		if r.Err != nil || r.Value.TTL >= 0 {
+			return r.Err == nil
+		}
+	}
+	return false
+}
+
+// headerOfRejection returns a header from a member that rejects the client's auth token, or nil. It
+// opens a watch, which is the only request that etcd rejects with a header.
+//
+// That costs an etcd client without ShareToken a login. While the client waits for one of two
+// clusters to disappear, it mostly skips the watch and assumes that both are still there.
+func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *pb.ResponseHeader {
+	if c.NeedsTokens() && c.isMixed() && c.tokens.own.since(time.Now().Add(-probeLoginInterval)) {
+		c.restartCountdown()
+		return nil
+	}
+	stream, err := pb.NewWatchClient(member).Watch(ctx) // closing member ends it
+	if err != nil {
+		return nil
+	}
+	c.tokens.streamOpened()
+	create := &pb.WatchCreateRequest{Key: []byte{0}}
+	stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}) // Recv reports a failure
+	rejection, _ := stream.Recv()
+	return rejection.GetHeader()
+}
