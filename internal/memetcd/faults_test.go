@@ -44,7 +44,7 @@ func get(t *testing.T, m *Member, key string, serializable bool) *mvccpb.KeyValu
 
 func renew(t *testing.T, m *Member, lease int64) *pb.LeaseKeepAliveResponse {
 	t.Helper()
-	resp, err := m.keepAlive(t.Context(), lease)
+	resp, err := m.KeepAlive(t.Context(), &pb.LeaseKeepAliveRequest{ID: lease})
 	require.NoError(t, err)
 	return resp
 }

@@ -89,7 +89,7 @@ func (t *tokens) replace() {
 
 // requestWithoutToken sends a login without a name, which etcd refuses after a read from a quorum.
 func requestWithoutToken(ctx context.Context, member *grpc.ClientConn) error {
-	ctx = context.WithValue(ctx, tokensKey{}, nil) // ShareToken must not share the answer
+	ctx = unmark(ctx) // ShareToken must not share the answer
 	_, err := pb.NewAuthClient(member).Authenticate(ctx, &pb.AuthenticateRequest{})
 	return err
 }

@@ -1,12 +1,15 @@
 package request
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
@@ -31,10 +34,34 @@ type result[T any] struct {
 }
 
 const (
-	loginInterval = 3 * time.Second // until other members get the request, too
-	loginTimeout  = time.Minute     // until the only member gets it again: a second request costs it as much time as the first
+	loginInterval = 3 * time.Second // the longest time until other members get the request too
+	loginTimeout  = maxDelay        // until the only member gets it again, which costs it as much as the first time
+	loginRound    = 5 * time.Minute // until the client abandons all pending attempts and starts over
 	maxLoginPause = 8 * time.Second // after a failed request; a wrong password costs etcd as much time as the right one
 )
+
+// loginLimit returns the limit of a login, which is hedged after the given time or loginInterval,
+// whichever is shorter. A member without an etcd leader rejects the login instead of hanging.
+func (c *Conn) loginLimit(ctx context.Context, deadline time.Time, hedge time.Duration) Limit {
+	limit := Limit{Ctx: clientv3.WithRequireLeader(ctx), Deadline: deadline, Interval: min(hedge, loginInterval)}
+	if c.Members() == 1 {
+		limit.Interval = loginTimeout
+	}
+	return limit
+}
+
+// LogIn sends a login outside any Conn, such as the one in clientv3.New, with retries and hedges.
+// ctx must have a deadline.
+func LogIn(ctx context.Context, members int, send func(context.Context) (*pb.AuthenticateResponse, error)) (*pb.AuthenticateResponse, error) {
+	c := NewConn(clientv3.NewCtxClient(ctx))
+	defer c.Close()
+	c.Members = func() int { return members }
+	deadline, _ := ctx.Deadline()
+	r := do(c.loginLimit(ctx, deadline, max(time.Until(deadline)/4, time.Second)), c, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
+		return send(unmark(ctx))
+	})
+	return r.Value, r.Err
+}
 
 // get returns the last result, or the error of the last request. If there is neither, get sends a
 // request, or waits for the one that is under way.
@@ -64,11 +91,12 @@ func (l *login[T]) get(ctx context.Context, send func(context.Context) (T, error
 }
 
 func (l *login[T]) run(ctx context.Context, last *result[T], send func(context.Context) (T, error)) {
-	limit := Limit{Ctx: ctx, Deadline: time.Now().Add(24 * time.Hour), Interval: loginInterval} // an error would end requests that have time left
-	if l.conn.Members() == 1 {
-		limit.Interval = loginTimeout
+	// A lease has to survive a login that goes to an unresponsive member.
+	hedge := cmp.Or(l.conn.TTL/4, loginInterval)
+	r := Result[T]{Err: ErrNoAnswer}
+	for errors.Is(r.Err, ErrNoAnswer) && ctx.Err() == nil { // an error would fail requests that have time left
+		r = do(l.conn.loginLimit(ctx, time.Now().Add(loginRound), hedge), l.conn, send)
 	}
-	r := do(limit, l.conn, send)
 	last.value, last.err, last.got = r.Value, r.Err, time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -54,11 +54,13 @@ func (t *tokens) mark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, tokensKey{}, t)
 }
 
-// IsMarked reports whether a request belongs to a Conn, which retries it.
-func IsMarked(ctx context.Context) bool {
-	t, _ := ctx.Value(tokensKey{}).(*tokens)
-	return t != nil
+// unmark hides a request from ShareToken.
+func unmark(ctx context.Context) context.Context {
+	return context.WithValue(ctx, tokensKey{}, (*tokens)(nil))
 }
+
+// IsMarked reports whether this package already retries a request.
+func IsMarked(ctx context.Context) bool { return ctx.Value(tokensKey{}) != nil }
 
 // ShareToken is an interceptor that must come after the interceptor of etcd's client. It changes
 // only requests of a Conn.
@@ -70,7 +72,7 @@ func ShareToken(ctx context.Context, method string, req, reply any, cc *grpc.Cli
 	t.intercepted.Store(true)
 	if out, ok := reply.(*pb.AuthenticateResponse); ok {
 		return t.share(ctx, out, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
-			ctx = context.WithValue(ctx, tokensKey{}, nil) // the interceptor may be there twice
+			ctx = unmark(ctx) // the interceptor may be there twice
 			resp := &pb.AuthenticateResponse{}
 			return resp, invoke(ctx, method, req, resp, cc) // opts may refer to variables of a caller that has given up
 		})
