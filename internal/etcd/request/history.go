@@ -28,6 +28,9 @@ func (c *Conn) Now() Moment {
 	return Moment{c, c.restores, c.revision, c.term}
 }
 
+// Revision returns the highest revision that was known to be committed at m.
+func (m Moment) Revision() int64 { return m.revision }
+
 // Committed records that etcd has committed a revision. The record has no effect if the cluster was
 // rolled back after m.
 func (m Moment) Committed(revision int64) {

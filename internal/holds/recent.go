@@ -1,0 +1,39 @@
+package holds
+
+import "hash/maphash"
+
+// maxRecent is the number of names that a Table is sure to remember after it is done with them.
+const maxRecent = 1000
+
+// recentNames remembers the last maxRecent to 2*maxRecent distinct names. It stores hashes, because
+// names can be large.
+type recentNames struct{ newer, older map[uint64]struct{} }
+
+var nameSeed = maphash.MakeSeed()
+
+func (r *recentNames) add(name string) {
+	if r.newer == nil || len(r.newer) == maxRecent {
+		r.newer, r.older = r.older, r.newer
+		if clear(r.newer); r.newer == nil {
+			r.newer = map[uint64]struct{}{}
+		}
+	}
+	r.newer[maphash.String(nameSeed, name)] = struct{}{}
+}
+
+// Knows reports whether the client is using a name, or has used it recently.
+func (t *Table) Knows(name string) bool {
+	hash := maphash.String(nameSeed, name)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	_, newer := t.recent.newer[hash]
+	_, older := t.recent.older[hash]
+	return newer || older || t.records[name] != nil
+}
+
+// HasReleased reports whether the client has ever been done with a name.
+func (t *Table) HasReleased() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.recent.newer != nil
+}
