@@ -6,10 +6,12 @@ import (
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/lockertest"
 )
 
 // FollowShare shows who works on which partition, from the first one to the last.
@@ -81,5 +83,47 @@ func TestHolders_RWLock(t *testing.T) {
 		slices.Sort(modes)
 		require.Equal(t, []string{" : carol", "books read: alice", "maps write: write bob"}, modes)
 		require.NoError(t, reader.Unlock())
+	})
+}
+
+func TestFollowShare_ContextDuringAnOutage(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		server.Freeze()
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		began := time.Now()
+		require.ErrorIs(t, c.FollowShare(ctx, "orders", func(map[int]string) error { return nil }), context.DeadlineExceeded)
+		require.Equal(t, 100*time.Millisecond, time.Since(began))
+	})
+}
+
+func TestFollowShare_Prefix(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient(locker.WithPrefix("team/"))
+		require.True(t, c.Semaphore("orders", 1).Lock(t.Context(), "ours").Held())
+		require.True(t, server.NewClient().Semaphore("orders", 1).Lock(t.Context(), "theirs").Held())
+		require.ErrorIs(t, c.FollowShare(t.Context(), "orders", func(workers map[int]string) error {
+			require.Equal(t, map[int]string{0: "ours"}, workers)
+			return errOwn
+		}), errOwn)
+	})
+}
+
+// A change is already waiting when the callback fails. The callback is not called again.
+func TestFollowShare_NoCallbackAfterAnError(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, slots := server.NewClient(), server.NewClient().Semaphore("orders", 100)
+		for range 30 { // select chooses between the change and the canceled context at random
+			calls := 0
+			require.ErrorIs(t, c.FollowShare(t.Context(), "orders", func(map[int]string) error {
+				calls++
+				require.True(t, slots.Lock(t.Context(), "worker").Held())
+				synctest.Wait()
+				return errOwn
+			}), errOwn)
+			synctest.Wait()
+			require.Equal(t, 1, calls)
+		}
 	})
 }

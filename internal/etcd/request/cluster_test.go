@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
@@ -171,8 +170,7 @@ func TestDo_FindsASecondClusterThatRefusesTheToken(t *testing.T) {
 				e.start("a", first)
 				e.start("b", second)
 				conn := e.newConn(interceptors...)
-				conn.read(time.Minute)
-				require.ErrorIs(t, conn.Usable(), ErrTwoClusters, "after the first request")
+				require.ErrorIs(t, conn.start(), ErrTwoClusters, "before the first lease is used")
 
 				e.end("b")
 				e.start("b", first)
@@ -183,7 +181,7 @@ func TestDo_FindsASecondClusterThatRefusesTheToken(t *testing.T) {
 				require.NoError(t, conn.read(time.Minute))
 				e.start("b", second)
 				for range 10 {
-					time.Sleep(askPause)
+					time.Sleep(probeInterval)
 					conn.read(time.Minute)
 				}
 				synctest.Wait()
@@ -193,193 +191,190 @@ func TestDo_FindsASecondClusterThatRefusesTheToken(t *testing.T) {
 	}
 }
 
-// Two clusters were started with the same flags, so they and their members have the same IDs. Or
-// all endpoints belong to one cluster. One cluster has a longer history, so the members of the
-// other one do not answer requests with its tokens.
-func TestDo_FindsASecondClusterWithTheSameID(t *testing.T) {
-	for _, login := range []string{"no users", "ShareToken", "another configuration"} {
-		for _, members := range []string{"aa", "ab"} { // the endpoints lead to these members
-			for _, clusters := range []int{1, 2} {
-				for longer := range 2 {
-					synctest.Test(t, func(t *testing.T) {
-						e := newEndpoints(t)
-						first, second := memetcd.New(memetcd.Config{ID: 0xa, Members: 2}), memetcd.New(memetcd.Config{ID: 0xa, Members: 2})
-						defer first.Close()
-						defer second.Close()
-						var interceptors []grpc.UnaryClientInterceptor
-						if login == "ShareToken" {
-							interceptors = append(interceptors, ShareToken)
-						}
-						if login != "no users" {
-							addRoot(t, first.Leader())
-							addRoot(t, second.Leader())
-							both := []*memetcd.Cluster{first, second}
-							ignoreTokens(t, both[1-longer], both[longer])
-						}
-						e.serve("a", first.Members()[members[0]-'a'])
-						e.serve("b", []*memetcd.Cluster{first, second}[clusters-1].Members()[members[1]-'a'])
-						conn := e.newConn(interceptors...)
-						conn.read(time.Minute)
-						if login != "no users" {
-							time.Sleep(time.Minute)
-						}
-						require.Equal(t, clusters == 2, errors.Is(conn.Usable(), ErrTwoClusters), "%s, members %s of %d clusters, longer: %d", login, members, clusters, longer)
-					})
-				}
-			}
-		}
+// start grants a lease and verifies it, as a new client does.
+func (c *Conn) start() error {
+	limit := within(time.Minute)
+	limit.HedgeLate = true
+	r := Do(limit, c, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
+		return c.Lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 10})
+	})
+	if r.Err != nil {
+		return r.Err
 	}
+	return c.Verify(limit, r.Value.ID)
 }
 
-// ignoreTokens makes a cluster wait for the Raft index in the tokens of another one.
-func ignoreTokens(t *testing.T, in, of *memetcd.Cluster) {
-	login := func(c *memetcd.Cluster) {
-		for range 50 {
-			_, err := c.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: password})
-			require.NoError(t, err)
-		}
-	}
-	backup := in.Snapshot()
-	login(in)
-	login(in)
-	in.Restore(backup)
-	login(of)
+// openCluster returns a cluster without authentication.
+func (e *endpoints) openCluster() *memetcd.Cluster {
+	cluster := memetcd.New(memetcd.Config{Members: 3})
+	e.t.Cleanup(cluster.Close)
+	return cluster
 }
 
-// A member without space grants no lease, whether it accepts the login token or not.
-func TestDo_FindsASecondClusterWithoutSpace(t *testing.T) {
-	noSpace := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-		if _, ok := req.(*pb.LeaseGrantRequest); ok {
-			return rpctypes.ErrGRPCNoSpace
-		}
-		return invoke(ctx, method, req, reply, cc, opts...)
-	}
-	for _, users := range []bool{false, true} {
+// Clusters that were started with the same flags share an ID, and so do their members.
+func TestVerify_FindsASecondClusterWithTheSameID(t *testing.T) {
+	for _, member := range []int{0, 1} {
 		synctest.Test(t, func(t *testing.T) {
 			e := newEndpoints(t)
-			start := func(name string, id uint64) {
-				cluster := memetcd.New(memetcd.Config{ID: id, Members: 2})
-				t.Cleanup(cluster.Close)
-				if users {
-					addRoot(t, cluster.Leader())
-				}
-				e.start(name, cluster)
+			e.start("a", e.openCluster())
+			e.serve("b", e.openCluster().Members()[member])
+			conn := e.newConn(ShareToken)
+			require.ErrorContains(t, conn.start(), "different etcd clusters that share the ID 1")
+			for range 30 {
+				conn.Settle()
+				time.Sleep(time.Second)
 			}
-			start("a", 0xa)
-			conn := e.newConn(noSpace, ShareToken)
-			require.NoError(t, conn.read(time.Minute))
-			start("b", 0xb)
-			conn.ask(t.Context())
-			require.ErrorIs(t, conn.Usable(), ErrTwoClusters, "users: %v", users)
+			require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
 		})
 	}
 }
 
-// A client that begins with many requests sends each member one question.
-func TestDo_AsksEachMemberOnce(t *testing.T) {
+// A miss proves nothing if the lease is new to the member, or no longer exists.
+func TestVerify_MissWithinOneCluster(t *testing.T) {
+	for what, misses := range map[string]func(lookup int64) bool{
+		"new lease":           func(lookup int64) bool { return lookup == 1 },
+		"etcd leader lagging": func(lookup int64) bool { return lookup <= 2 },
+		"revoked lease":       func(int64) bool { return true },
+	} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				e := newEndpoints(t)
+				e.start("a", e.openCluster())
+				var lookups atomic.Int64
+				conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+					err := invoke(ctx, method, req, reply, cc, opts...)
+					if resp, ok := reply.(*pb.LeaseTimeToLiveResponse); ok && err == nil && misses(lookups.Add(1)) {
+						resp.TTL = -1
+					}
+					return err
+				}, ShareToken)
+				require.NoError(t, conn.start())
+				require.Greater(t, lookups.Load(), int64(1))
+			})
+		})
+	}
+}
+
+// However many leases a client starts with, it probes each member once.
+func TestVerify_ProbesEachMemberOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)
 		cluster := e.newCluster(0xa)
 		e.start("a", cluster)
 		e.start("b", cluster)
-		var questions atomic.Int64
+		var probes atomic.Int64
 		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if _, ok := req.(*pb.LeaseGrantRequest); ok {
-				questions.Add(1)
+			if _, ok := req.(*pb.LeaseTimeToLiveRequest); ok {
+				probes.Add(1)
 			}
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}, ShareToken)
 		var all sync.WaitGroup
 		for range 20 {
-			all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
+			all.Go(func() { assert.NoError(t, conn.start()) })
 		}
 		all.Wait()
-		require.Equal(t, int64(2), questions.Load())
+		require.Equal(t, int64(2), probes.Load())
 	})
 }
 
-// All members refuse each login token. The client asks them again, with new tokens, but only once
-// at a time, and not for ever.
-func TestAsk_EndsIfAllTokensAreRefused(t *testing.T) {
+// An unresponsive member delays only the first lease, and its late response still counts.
+func TestVerify_UnresponsiveMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := newEndpoints(t)
+		cluster, frozen := e.newCluster(0xa), e.newCluster(0xb)
+		e.start("a", cluster)
+		conn := e.newConn(ShareToken)
+		e.start("b", frozen)
+		frozen.Members()[1].Pause()
+		for _, want := range []time.Duration{maxStart, 0} {
+			began := time.Now()
+			require.NoError(t, conn.Verify(within(time.Minute), 1))
+			require.Equal(t, want, time.Since(began))
+		}
+		require.NoError(t, conn.read(time.Minute))
+		frozen.Members()[1].Resume(0)
+		time.Sleep(time.Second)
+		require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
+	})
+}
+
+// With grpc.WithBlock, dialing a member that is down never returns. That neither blocks Close nor
+// piles up goroutines.
+func TestVerify_BlockingDialer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)
 		cluster := e.newCluster(0xa)
 		e.start("a", cluster)
-		e.start("b", cluster)
-		var questions atomic.Int64
-		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if _, ok := req.(*pb.LeaseGrantRequest); !ok || ctx.Err() != nil {
-				return invoke(ctx, method, req, reply, cc, opts...)
-			}
-			questions.Add(1)
-			for _, o := range opts {
-				if o, ok := o.(grpc.OnFinishCallOption); ok {
-					o.OnFinish(rpctypes.ErrGRPCInvalidAuthToken)
-				}
-			}
-			return rpctypes.ErrGRPCInvalidAuthToken
-		}, ShareToken)
-		var all sync.WaitGroup
-		for range 10 {
-			all.Go(func() { conn.ask(t.Context()) })
-		}
-		all.Wait()
-		require.EqualValues(t, 2*10+2*12, questions.Load())
-	})
-}
-
-// A member that does not answer delays only the first request.
-func TestDo_WaitsBrieflyForTheClusterOfASilentMember(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		cluster, silent := e.newCluster(0xa), e.newCluster(0xb)
-		e.start("a", cluster)
-		conn := e.newConn(ShareToken)
-		e.start("b", silent)
-		silent.Members()[1].Pause()
-		for _, most := range []time.Duration{maxStart, minDelay} {
-			began := time.Now()
-			require.NoError(t, conn.read(time.Minute))
-			require.LessOrEqual(t, time.Since(began), most)
-		}
-		silent.Members()[1].Resume(0)
-		synctest.Wait()
-		require.ErrorIs(t, conn.Usable(), ErrTwoClusters, "the late answer counts")
-	})
-}
-
-// The question to a silent member arrives when the lease in it has expired. The member grants the
-// lease again, as one of another cluster would.
-func TestDo_LateAnswerOfTheSameCluster(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		cluster := memetcd.New(memetcd.Config{Members: 3})
-		defer cluster.Close()
-		e.start("a", cluster)
-		e.start("b", cluster)
-		conn := e.newConn(ShareToken)
-		cluster.Members()[1].Pause()
-		require.NoError(t, conn.read(time.Minute))
-		time.Sleep(3 * time.Second)
-		cluster.Members()[1].Resume(0)
-		time.Sleep(time.Minute)
-		require.NoError(t, conn.Usable())
-	})
-}
-
-// A program may have its etcd client wait for each connection. A member that is down delays only
-// the first request, and does not keep the client from closing.
-func TestDo_BlockingDialer(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		e.start("a", e.newCluster(0xa))
 		//lint:ignore SA1019 programs use it
 		conn := e.newConnWith(grpc.WithBlock())
+		cluster.ExpireTokens()
 		began := time.Now()
-		require.NoError(t, conn.read(time.Minute))
+		require.NoError(t, conn.start())
+		require.LessOrEqual(t, time.Since(began), maxStart+youth)
+		began = time.Now()
+		if member := conn.dial(t.Context(), "b"); member != nil { // clientv3 3.7 ignores the option
+			member.Close()
+		}
 		conn.tokens.end()
 		conn.tokens.running.Wait()
-		require.LessOrEqual(t, time.Since(began), maxStart)
+		require.Zero(t, time.Since(began))
+	})
+}
+
+// One of the two clusters rejects every auth token. The client keeps rejecting both, and rarely
+// logs in.
+func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
+	for what, c := range map[string]struct {
+		interceptors []grpc.UnaryClientInterceptor
+		most         int64 // logins a minute
+	}{"ShareToken": {[]grpc.UnaryClientInterceptor{ShareToken}, 0}, "another configuration": {nil, 4}} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				e := newEndpoints(t)
+				e.start("a", e.newCluster(0xa))
+				e.start("b", e.newCluster(0xb))
+				var logins atomic.Int64
+				conn := e.newConn(append(c.interceptors, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+					if login, _ := req.(*pb.AuthenticateRequest); login.GetName() != "" && ctx.Err() == nil {
+						logins.Add(1)
+					}
+					return invoke(ctx, method, req, reply, cc, opts...)
+				})...)
+				require.ErrorIs(t, conn.start(), ErrTwoClusters)
+				for range 2 {
+					logins.Store(0)
+					for range 60 {
+						time.Sleep(time.Second)
+						conn.Settle()
+						require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
+					}
+				}
+				require.LessOrEqual(t, logins.Load(), c.most)
+
+				e.end("b")
+				for range 45 {
+					time.Sleep(time.Second)
+					conn.Settle()
+				}
+				require.NoError(t, conn.Usable())
+			})
+		})
+	}
+}
+
+// As long as the second cluster keeps responding, the countdown starts over.
+func TestSettle_BothClustersRespond(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := newConn(t)
+		conn.TTL = 10 * time.Second
+		for range 30 {
+			conn.Observe(&pb.ResponseHeader{ClusterId: 0xa})
+			conn.Observe(&pb.ResponseHeader{ClusterId: 0xb})
+			time.Sleep(time.Second)
+			conn.Settle()
+			require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
+		}
 	})
 }
 

@@ -130,6 +130,23 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 	})
 }
 
+// An etcd client that logs in for each stream also avoids the unresponsive member.
+func TestOpener_AvoidsAMemberDespiteTheLogin(t *testing.T) {
+	conn := newConn(t)
+	defer conn.Close()
+	conn.Etcd.Username = "user"
+	chosen := []string{"a", "b"}
+	opener := Opener[fakeStream]{login: login[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
+		member := chosen[0]
+		chosen = chosen[1:]
+		return fakeStream{peer.NewContext(ctx, &peer.Peer{Addr: &net.UnixAddr{Name: member}})}, nil
+	}}
+	s, err := opener.Open(t.Context(), t.Context(), "a")
+	require.NoError(t, err)
+	defer s.Cancel()
+	require.Equal(t, "b", s.Member)
+}
+
 // Etcd sends many changes together if it was busy. gRPC refuses answers above 4 MiB by default.
 func TestOpener_LargeAnswers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

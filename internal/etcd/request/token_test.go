@@ -152,7 +152,7 @@ func TestShareToken_YoungTokenIsRefused(t *testing.T) {
 		require.NoError(t, conn.read(time.Minute))
 		require.Equal(t, 1, network.Logins()-before)
 		require.Less(t, time.Since(began), youth+200*ms)
-		require.Less(t, requests.Load(), int64(40))
+		require.Less(t, requests.Load(), int64(60), "without the pauses, there are over 200")
 	})
 }
 
@@ -203,6 +203,54 @@ func TestShareToken_SilentMember(t *testing.T) {
 		_, err := s.token(t.Context())
 		require.NoError(t, err)
 		require.Equal(t, loginInterval+time.Second, time.Since(began))
+	})
+}
+
+// While logins get no response, the client sends them at growing intervals, but at least once a
+// minute. It hedges early enough to save a lease with a short TTL.
+func TestShareToken_Backoff(t *testing.T) {
+	for ttl, want := range map[time.Duration][]float64{
+		5 * time.Second:  {0, 1.25, 1.25, 3.75, 3.75, 8.75, 28.75, 88.75, 148.75},
+		15 * time.Second: {0, 3, 3, 15, 63, 123, 183, 243, 243, 300, 303, 303},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newTokenServer(t)
+			s.conn.TTL, s.conn.Members, s.silent = ttl, func() int { return 3 }, 1000
+			defer s.conn.Close()
+			go s.token(t.Context())
+			began := time.Now()
+			for i, seconds := range want {
+				if i+1 < len(want) && want[i+1] == seconds {
+					continue
+				}
+				at := began.Add(time.Duration(seconds * float64(time.Second)))
+				time.Sleep(time.Until(at))
+				synctest.Wait()
+				require.EqualValues(t, i+1, s.requests.Load(), "TTL %v, after %v s", ttl, seconds)
+			}
+		})
+	}
+}
+
+// Logins and grants take seconds, but reads are fast. Expired tokens still cost only one login.
+func TestShareToken_SlowWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 2 * time.Second
+		conn := newUserConn(t, network, ShareToken,
+			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+				if _, ok := req.(*pb.LeaseGrantRequest); ok {
+					time.Sleep(2500 * ms)
+				}
+				return invoke(ctx, method, req, reply, cc, opts...)
+			})
+		require.NoError(t, conn.start())
+		time.Sleep(time.Minute)
+		before := network.Logins()
+		cluster.ExpireTokens()
+		require.NoError(t, conn.read(time.Minute))
+		time.Sleep(2 * time.Minute)
+		require.Equal(t, 1, network.Logins()-before)
 	})
 }
 
