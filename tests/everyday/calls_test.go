@@ -1,0 +1,246 @@
+package everyday
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/PumpkinSeed/locker"
+)
+
+// The values of the locks that the client under test and its rival hold.
+const (
+	ours   = "ours"
+	theirs = "theirs"
+)
+
+// A call exercises one method of the API from start to finish, and checks its result.
+type call struct {
+	name string // Type.Method, optionally followed by a space and a variant
+
+	// rival acquires the lock from another client before the call begins. It is nil if the call
+	// needs a free lock.
+	rival func(ctx context.Context, c locker.Client, name string) locker.Report
+
+	noContext bool // the method takes no context, so only the client's timeout bounds it
+	use       func(u *use) error
+}
+
+var calls = []call{
+	{name: "Client.Lock", noContext: true, use: func(u *use) error { return u.hold(u.Lock(u.name, ours, nil)) }},
+	{name: "Client.Lock with quit", noContext: true, use: lockAndQuit},
+	{name: "Client.Unlock", noContext: true, use: func(u *use) error {
+		return errors.Join(u.keep(u.Lock(u.name, ours, nil)), u.Unlock(u.name, nil))
+	}},
+	{name: "Report.Unlock", use: func(u *use) error { return u.hold(u.LockWait(u.ctx, u.name, ours, nil)) }},
+	{name: "Client.Close", noContext: true, use: closeWhileHolding},
+	{name: "Client.LockWait", rival: lock, use: func(u *use) error { return u.hold(u.LockWait(u.ctx, u.name, ours, nil)) }},
+	{name: "Client.WaitAtMost", rival: lock, use: func(u *use) error { return u.WaitAtMost(time.Hour).Do(u.ctx, u.name, ours, u.work) }},
+	{name: "Client.Do", rival: lock, use: func(u *use) error { return u.Do(u.ctx, u.name, ours, u.work) }},
+	{name: "Client.TryDo", use: func(u *use) error { return ran(u.TryDo(u.ctx, u.name, ours, u.work)) }},
+	{name: "Client.DoAll", rival: lock, use: func(u *use) error {
+		return u.DoAll(u.ctx, []string{u.name, u.name + "2"}, ours, func(ctx context.Context, _ []int64) error { return u.work(ctx, 0) })
+	}},
+	{name: "Client.Lead", rival: lock, use: func(u *use) error { return u.Lead(u.ctx, u.name, ours, u.work) }},
+	{name: "Client.Once", use: func(u *use) error { return ran(u.Once(u.ctx, u.name, ours, time.Now(), u.work)) }},
+	{name: "Client.Schedule", use: func(u *use) error {
+		return u.untilWorked(func(ctx context.Context, work func(context.Context) error) error {
+			return u.Schedule(ctx, u.name, ours, everySecond{}, func(ctx context.Context, _ time.Time, _ int64) error { return work(ctx) })
+		})
+	}},
+	{name: "Client.Share", use: func(u *use) error {
+		return u.untilWorked(func(ctx context.Context, work func(context.Context) error) error {
+			return u.Share(ctx, u.name, ours, 1, func(ctx context.Context, _ int, _ int64) error { return work(ctx) })
+		})
+	}},
+
+	{name: "Client.Get", rival: lock, noContext: true, use: func(u *use) error {
+		value, err := u.Get(u.name)
+		return cmp.Or(err, want(value, theirs))
+	}},
+	{name: "Client.Inspect", noContext: true, use: func(u *use) error {
+		r := u.Inspect(u.name)
+		return cmp.Or(r.Err, want(r.Msg, locker.Success))
+	}},
+	{name: "Client.Holders", rival: lock, use: func(u *use) error {
+		holders, err := u.Holders(u.ctx, u.name)
+		return cmp.Or(err, want(len(holders), 1))
+	}},
+	{name: "Client.Watch", rival: lock, use: watch},
+	{name: "Client.Follow", rival: lock, use: func(u *use) error {
+		return untilFree(u.Follow(u.ctx, u.name, func(h locker.Holder) error { return u.observe(h.Value) }))
+	}},
+	{name: "Client.FollowShare", rival: slot, use: func(u *use) error {
+		return untilFree(u.FollowShare(u.ctx, u.name, func(workers map[int]string) error { return u.observe(workers[0]) }))
+	}},
+
+	{name: "Semaphore.Lock", use: func(u *use) error { return u.hold(u.Semaphore(u.name, 1).Lock(u.ctx, ours)) }},
+	{name: "Semaphore.LockWait", rival: slot, use: func(u *use) error { return u.hold(u.Semaphore(u.name, 1).LockWait(u.ctx, ours)) }},
+	{name: "Semaphore.Do", rival: slot, use: func(u *use) error { return u.Semaphore(u.name, 1).Do(u.ctx, ours, u.workInSlot) }},
+	{name: "Semaphore.TryDo", use: func(u *use) error { return ran(u.Semaphore(u.name, 1).TryDo(u.ctx, ours, u.workInSlot)) }},
+
+	{name: "RWLock.Lock to read", use: func(u *use) error { return u.hold(u.ReadLock(u.name).Lock(u.ctx, ours)) }},
+	{name: "RWLock.LockWait to read", rival: write, use: func(u *use) error { return u.hold(u.ReadLock(u.name).LockWait(u.ctx, ours)) }},
+	{name: "RWLock.Do to write", rival: read, use: func(u *use) error { return u.WriteLock(u.name).Do(u.ctx, ours, u.work) }},
+	{name: "RWLock.TryDo to write", use: func(u *use) error { return ran(u.WriteLock(u.name).TryDo(u.ctx, ours, u.work)) }},
+}
+
+// localMethods never talk to etcd, so they need no row in calls.
+var localMethods = []string{
+	"Client.ReadLock", "Client.Semaphore", "Client.Stats", "Client.WriteLock",
+	"Report.Cause", "Report.Context", "Report.Guard", "Report.Held", "Report.Remaining",
+}
+
+func TestEveryMethodHasARow(t *testing.T) {
+	covered := slices.Clone(localMethods)
+	for _, c := range calls {
+		method, _, _ := strings.Cut(c.name, " ")
+		covered = append(covered, method)
+	}
+	for _, typ := range []reflect.Type{
+		reflect.TypeFor[*locker.Client](), reflect.TypeFor[*locker.Report](), reflect.TypeFor[*locker.Semaphore](), reflect.TypeFor[*locker.RWLock](),
+	} {
+		for m := range typ.Methods() {
+			if name := typ.Elem().Name() + "." + m.Name; !slices.Contains(covered, name) {
+				t.Errorf("%s has no row in calls; add one, or add the method to localMethods if it never talks to etcd", name)
+			}
+		}
+	}
+}
+
+func lock(ctx context.Context, c locker.Client, name string) locker.Report {
+	return c.LockWait(ctx, name, theirs, nil)
+}
+
+func slot(ctx context.Context, c locker.Client, name string) locker.Report {
+	return c.Semaphore(name, 1).LockWait(ctx, theirs)
+}
+
+func read(ctx context.Context, c locker.Client, name string) locker.Report {
+	return c.ReadLock(name).LockWait(ctx, theirs)
+}
+
+func write(ctx context.Context, c locker.Client, name string) locker.Report {
+	return c.WriteLock(name).LockWait(ctx, theirs)
+}
+
+func want[T comparable](got, want T) error {
+	if got != want {
+		return fmt.Errorf("got %v, want %v", got, want)
+	}
+	return nil
+}
+
+func ran(ran bool, err error) error {
+	if err == nil && !ran {
+		return errors.New("the callback did not run")
+	}
+	return err
+}
+
+// work is the callback that runs under a lock. It blocks until the trial lets the call finish.
+func (u *use) work(ctx context.Context, _ int64) error {
+	u.acquired.Store(true)
+	u.reachMidpoint()
+	select {
+	case <-u.resumed:
+	case <-ctx.Done():
+	}
+	return context.Cause(ctx)
+}
+
+func (u *use) workInSlot(ctx context.Context, _ int, token int64) error { return u.work(ctx, token) }
+
+// keep does the work under a lock, without releasing it.
+func (u *use) keep(r locker.Report) error {
+	if r.Msg != locker.Success {
+		return cmp.Or(r.Err, errors.New("the lock is already held"))
+	}
+	ctx, cancel := r.Context(u.ctx)
+	defer cancel()
+	return u.work(ctx, r.Token)
+}
+
+// hold does the work under a lock, and releases it.
+func (u *use) hold(r locker.Report) error { return errors.Join(u.keep(r), r.Unlock()) }
+
+// untilWorked cancels a long-running call once it has done the work.
+func (u *use) untilWorked(run func(ctx context.Context, work func(context.Context) error) error) error {
+	ctx, cancel := context.WithCancel(u.ctx)
+	defer cancel()
+	err := run(ctx, func(ctx context.Context) error {
+		err := u.work(ctx, 0)
+		if err == nil {
+			cancel()
+		}
+		return err
+	})
+	if ctx.Err() != nil && u.ctx.Err() == nil && errors.Is(err, context.Canceled) {
+		return nil
+	}
+	return cmp.Or(err, errors.New("returned without doing the work"))
+}
+
+type everySecond struct{}
+
+func (everySecond) Next(t time.Time) time.Time { return t.Truncate(time.Second).Add(time.Second) }
+
+func lockAndQuit(u *use) error {
+	quit := make(chan bool)
+	err := u.keep(u.Lock(u.name, ours, quit))
+	close(quit)
+	return err
+}
+
+func closeWhileHolding(u *use) error {
+	c, err := u.newClient()
+	if err != nil {
+		return err
+	}
+	err = u.keep(c.Lock(u.name, ours, nil))
+	return errors.Join(err, c.Close())
+}
+
+// errFree stops an observer that has seen the rival release the lock.
+var errFree = errors.New("the lock is free")
+
+// observe expects the rival's value, followed by a free lock.
+func (u *use) observe(value string) error {
+	if value == "" && u.isAtMidpoint() {
+		return errFree
+	}
+	u.reachMidpoint()
+	return want(value, theirs)
+}
+
+func untilFree(err error) error {
+	if errors.Is(err, errFree) {
+		return nil
+	}
+	return cmp.Or(err, errors.New("returned before the lock was free"))
+}
+
+// watch stops Watch through its quit channel when the context is done.
+func watch(u *use) error {
+	values, quit, returned := make(chan string), make(chan bool), make(chan error)
+	go func() { returned <- u.Watch(u.name, values, quit) }()
+	var err error
+	for err == nil {
+		select {
+		case value := <-values:
+			err = u.observe(value)
+		case <-u.ctx.Done():
+			err = u.ctx.Err()
+		case err := <-returned:
+			return untilFree(err)
+		}
+	}
+	close(quit)
+	return errors.Join(untilFree(err), <-returned)
+}

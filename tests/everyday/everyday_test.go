@@ -1,0 +1,94 @@
+// Package everyday is the gate for a healthy cluster and for everyday failures. It runs every call
+// of the API (calls_test.go) with every client setup (setups_test.go) in every situation
+// (situations_test.go), and holds them all to the same expectations (trial_test.go). There are no
+// exemptions: if one combination fails, fix the library.
+//
+// TestVirtual runs the full matrix against an in-memory cluster in virtual time. TestReal runs each
+// situation against three real etcd members. TestCosts compares the requests and logins of each
+// call with testdata/costs.txt.
+//
+// The tests module uses the latest etcd client, which ignores grpc.WithBlock. To test with the
+// oldest supported client, which honors it, compile the same files in the root module:
+//
+//	go test ./tests/everyday/*.go -run TestVirtual
+package everyday
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"runtime/debug"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/simnet"
+)
+
+var (
+	seed = flag.Uint64("seed", 1, "decides when each client connects and calls, and which setup a call uses on real etcd")
+	full = flag.Bool("full", false, "on real etcd, run every call in every situation, with and without authentication")
+)
+
+// ttls are the default TTL and the recommended one.
+var ttls = []time.Duration{5 * time.Second, 15 * time.Second}
+
+func TestMain(m *testing.M) {
+	etcd.IgnoreSuspension()
+	debug.SetGCPercent(400) // the matrix creates thousands of short-lived clients
+	etcdtest.Parallel(10)   // the real clusters mostly wait
+	etcdtest.Main(m)
+}
+
+func TestVirtual(t *testing.T) {
+	for _, situation := range situations {
+		for _, setup := range setups {
+			if situation.passwordOnly && !setup.password {
+				continue
+			}
+			for _, ttl := range ttls {
+				t.Run(fmt.Sprintf("%s/%s/%v", situation.name, setup.name, ttl), func(t *testing.T) {
+					t.Parallel()
+					simnet.Run(t, func(t *testing.T) {
+						w := newWorld(t, newVirtualCluster(t, situation), setup.password)
+						w.duration, w.spread = ttl+time.Second, ttl/2 // covers every phase of the keepalive cycle
+						var trials []*trial
+						for _, call := range calls {
+							trials = append(trials, &trial{world: w, call: call, setup: setup, ttl: ttl})
+						}
+						w.run(situation, trials)
+					})
+				})
+			}
+		}
+	}
+}
+
+// TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full, each
+// failure gets half of the calls, and only the setups with a password, which are the harder case.
+func TestReal(t *testing.T) {
+	for i, situation := range situations {
+		for _, password := range []bool{true, false} {
+			if !password && (situation.passwordOnly || i > 0 && !*full) {
+				continue
+			}
+			t.Run(situation.name+map[bool]string{true: "/password", false: "/anonymous"}[password], func(t *testing.T) {
+				t.Parallel()
+				w := newWorld(t, newRealCluster(t, situation), password)
+				w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
+				fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != password })
+				var trials []*trial
+				for j, n := range rand.New(rand.NewPCG(*seed, uint64(i))).Perm(len(calls)) {
+					if n >= len(calls)/2 && !situation.healthy && !*full {
+						continue
+					}
+					setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]
+					trials = append(trials, &trial{world: w, call: calls[j], setup: setup, ttl: ttl})
+				}
+				w.run(situation, trials)
+			})
+		}
+	}
+}

@@ -1,0 +1,181 @@
+package everyday
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/dial"
+)
+
+// The in-memory network replaces the sockets below the library's own dialer, so that even locker.New
+// runs in virtual time with nothing else changed.
+func init() {
+	dial.Connect = func(d *net.Dialer, ctx context.Context, network, address string) (net.Conn, error) {
+		r, ok := routes.Load(address)
+		if !ok {
+			return d.DialContext(ctx, network, address)
+		}
+		if d.Timeout > 0 {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithTimeout(ctx, d.Timeout)
+			defer cancel()
+		}
+		return r.(*route).dial(ctx)
+	}
+}
+
+// dialAddress stands in for gRPC's default dialer.
+func dialAddress(ctx context.Context, address string) (net.Conn, error) {
+	return dial.Connect(&net.Dialer{}, ctx, "tcp", address)
+}
+
+var (
+	routes    sync.Map // a *route for each virtual address
+	addresses atomic.Int64
+)
+
+// A route leads from one group of clients to one member.
+type route struct {
+	address *net.TCPAddr
+	network *valve // the group's; TCP handshakes pass through it, too
+	process *valve // the member's; its kernel still accepts connections and buffers their data
+
+	mu       sync.Mutex        // guards all below
+	listener *bufconn.Listener // nil while connections are refused
+	severed  bool
+	conns    []net.Conn
+}
+
+func newRoute(network, process *valve) *route {
+	n := addresses.Add(1)
+	r := &route{address: &net.TCPAddr{IP: net.IPv4(127, 77, byte(n>>8), byte(n)), Port: 1 + int(n>>16)}, network: network, process: process}
+	routes.Store(r.address.String(), r)
+	return r
+}
+
+// listen returns the listener on which a starting member serves this route.
+func (r *route) listen() net.Listener {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.listener = bufconn.Listen(4 << 10)
+	return r.listener
+}
+
+func (r *route) dial(ctx context.Context) (net.Conn, error) {
+	if !r.network.pass(ctx.Done()) {
+		return nil, ctx.Err()
+	}
+	r.mu.Lock()
+	listener, severed := r.listener, r.severed
+	r.mu.Unlock()
+	if severed {
+		return nil, errors.New("connection refused")
+	}
+	raw, err := listener.DialContext(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("connection refused: %w", err)
+	}
+	c := &conn{Conn: raw, route: r, sent: make(chan []byte, 200), closed: make(chan struct{})}
+	c.forwarding.Go(c.forward)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.conns = append(r.conns, raw)
+	return c, nil
+}
+
+// sever closes the route's connections and refuses new ones, or stops doing so.
+func (r *route) sever(severed bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.severed = severed; severed {
+		for _, c := range r.conns {
+			c.Close()
+		}
+	}
+}
+
+// A conn is the client's end of a connection. Data flows only while both valves are open.
+type conn struct {
+	net.Conn
+	route      *route
+	sent       chan []byte // the kernel's send buffer
+	closed     chan struct{}
+	closing    sync.Once
+	forwarding sync.WaitGroup
+}
+
+func (c *conn) RemoteAddr() net.Addr { return c.route.address }
+
+func (c *conn) pass() bool { return c.route.network.pass(c.closed) && c.route.process.pass(c.closed) }
+
+func (c *conn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if !c.pass() {
+		return 0, net.ErrClosed
+	}
+	return n, err
+}
+
+func (c *conn) Write(p []byte) (int, error) {
+	select {
+	case c.sent <- append([]byte(nil), p...):
+		return len(p), nil
+	case <-c.closed:
+		return 0, net.ErrClosed
+	}
+}
+
+func (c *conn) SetWriteDeadline(time.Time) error { return nil } // writes are buffered
+
+func (c *conn) forward() {
+	for {
+		select {
+		case p := <-c.sent:
+			if c.pass() {
+				c.Conn.Write(p) // Read reports a broken connection
+			}
+		case <-c.closed:
+			return
+		}
+	}
+}
+
+func (c *conn) Close() error {
+	c.closing.Do(func() { close(c.closed) })
+	defer c.forwarding.Wait()
+	return c.Conn.Close()
+}
+
+// A valve holds up traffic while it is shut. The zero valve is open.
+type valve struct {
+	reopened atomic.Pointer[chan struct{}] // nil while the valve is open
+}
+
+func (v *valve) shut() { v.reopened.CompareAndSwap(nil, new(make(chan struct{}))) }
+
+func (v *valve) open() {
+	if reopened := v.reopened.Swap(nil); reopened != nil {
+		close(*reopened)
+	}
+}
+
+// pass blocks while the valve is shut. It reports false if canceled is closed first.
+func (v *valve) pass(canceled <-chan struct{}) bool {
+	reopened := v.reopened.Load()
+	if reopened == nil {
+		return true
+	}
+	select {
+	case <-*reopened:
+		return true
+	case <-canceled:
+		return false
+	}
+}

@@ -1,0 +1,114 @@
+package everyday
+
+import (
+	"crypto/rand"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// A realCluster is three etcd processes.
+type realCluster struct {
+	t        *testing.T
+	etcd     *etcdtest.Cluster
+	networks map[group]etcdtest.Network // missing for groups that connect directly
+
+	// What complaints has already reported:
+	failed [members]map[string]float64
+	logged [members]int
+}
+
+func newRealCluster(t *testing.T, s situation) *realCluster {
+	flags := []string{"--bcrypt-cost=4", "--unsafe-no-fsync"}
+	if s.healthy {
+		// A simple token holds the Raft index before its login, so a member that is one entry behind
+		// rejects it with a warning, whichever client sends it. JWT tokens have no such race.
+		key := filepath.Join(t.TempDir(), "jwt.key")
+		require.NoError(t, os.WriteFile(key, []byte(rand.Text()), 0o600))
+		flags = append(flags, "--auth-token=jwt,sign-method=HS256,priv-key="+key)
+	}
+	c := &realCluster{t: t, networks: map[group]etcdtest.Network{}, etcd: etcdtest.New(t, etcdtest.Options{
+		// With the default of 1 s, one split vote is an outage that a 5 s TTL need not survive.
+		Election: 500 * time.Millisecond, Heartbeat: 50 * time.Millisecond,
+		Partitions: strings.Contains(s.name, "partitioned"),
+		Flags:      flags,
+	})}
+	if s.clientNetwork {
+		for _, g := range []group{subjects, holders} {
+			c.networks[g] = etcdtest.NewNetwork(t, c.etcd.Endpoints())
+		}
+		c.networks[subjects].Delay(s.latency / 2)
+	}
+	return c
+}
+
+func (c *realCluster) endpoints(g group) []string {
+	if n := c.networks[g]; n != nil {
+		return n.Endpoints()
+	}
+	return c.etcd.Endpoints()
+}
+
+// leader reads the metrics, which need no login.
+func (c *realCluster) leader() int {
+	for {
+		for m, endpoint := range c.etcd.Endpoints() {
+			if leads, err := etcdtest.Metric(c.t.Context(), "etcd_server_is_leader", endpoint); !assert.NoError(c.t, err) || leads == 1 {
+				return m
+			}
+		}
+	}
+}
+
+func (c *realCluster) stop(m int)      { assert.NoError(c.t, c.etcd.Stop(m)) }
+func (c *realCluster) kill(ms ...int)  { assert.NoError(c.t, c.etcd.Kill(ms...)) }
+func (c *realCluster) freeze(m int)    { assert.NoError(c.t, c.etcd.Freeze(m)) }
+func (c *realCluster) thaw(m int)      { assert.NoError(c.t, c.etcd.Thaw(m)) }
+func (c *realCluster) isolate(m int)   { assert.NoError(c.t, c.etcd.Isolate(m)) }
+func (c *realCluster) rejoin(m int)    { assert.NoError(c.t, c.etcd.Join(m)) }
+func (c *realCluster) start(ms ...int) { assert.NoError(c.t, c.etcd.Start(ms...)) }
+func (c *realCluster) stall(g group)   { c.networks[g].Hold() }
+func (c *realCluster) heal(g group)    { c.networks[g].Heal() }
+
+func (c *realCluster) sever(g group) {
+	c.networks[g].Each((*etcdtest.Proxy).Refuse)
+	c.networks[g].Cut()
+}
+
+var (
+	// alertedRPCs matches the series that etcd's stock alert etcdHighNumberOfFailedGRPCRequests counts.
+	alertedRPCs = regexp.MustCompile(`^grpc_server_handled_total.*"(Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded)"`)
+
+	// slowMachine matches the warnings that report only how busy the test machine is.
+	slowMachine = regexp.MustCompile(`took too long|slow fdatasync|failed to send out heartbeat on time|"msg":"request stats"`)
+)
+
+func (c *realCluster) complaints() (all []string) {
+	for m, endpoint := range c.etcd.Endpoints() {
+		metrics, err := etcdtest.Metrics(c.t.Context(), endpoint)
+		assert.NoError(c.t, err)
+		for series, n := range metrics {
+			if n -= c.failed[m][series]; n > 0 && alertedRPCs.MatchString(series) {
+				all = append(all, fmt.Sprint(series, " ", n))
+			}
+		}
+		log, err := c.etcd.Log(m)
+		assert.NoError(c.t, err)
+		for line := range strings.Lines(log[c.logged[m]:]) {
+			if !slowMachine.MatchString(line) {
+				all = append(all, line)
+			}
+		}
+		c.failed[m], c.logged[m] = metrics, len(log)
+	}
+	return all
+}

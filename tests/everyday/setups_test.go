@@ -1,0 +1,63 @@
+package everyday
+
+import (
+	"context"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+const (
+	user    = "service" // may read and write only the keys under prefix
+	prefix  = "locks/"
+	timeout = 5 * time.Second // the default request timeout
+)
+
+// A setup is one way for a service to create its client.
+type setup struct {
+	name     string
+	password bool // authentication is enabled, and the client logs in
+	plain    bool // the service passes its own etcd client, created without locker.Config
+	block    bool // that client dials with grpc.WithBlock
+}
+
+var setups = []setup{
+	{name: "New"},
+	{name: "NewFromConfig+password", password: true},
+	{name: "NewFromClient", plain: true},
+	{name: "NewFromClient+password", plain: true, password: true},
+	{name: "NewFromClient+block+password", plain: true, block: true, password: true},
+}
+
+// constructor returns a function that creates clients with this setup. A plain setup's clients
+// share one etcd client, which is created right away: clientv3.New is not under test.
+func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker.Client, error), error) {
+	ctx, seconds := context.Background(), int64(ttl.Seconds())
+	config := clientv3.Config{Endpoints: w.endpoints(g)}
+	if s.password {
+		config.Username, config.Password = user, etcdtest.PasswordOf(user)
+	}
+	switch {
+	case !s.plain && !s.password:
+		return func() (locker.Client, error) {
+			return locker.New(config.Endpoints, int64(timeout.Seconds()), seconds, ctx)
+		}, nil
+	case !s.plain:
+		return func() (locker.Client, error) { return locker.NewFromConfig(ctx, config, seconds) }, nil
+	}
+	config.Logger = clientv3.NewCtxClient(ctx).GetLogger() // discards everything
+	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dialAddress)}
+	if s.block {
+		config.DialOptions = append(config.DialOptions, grpc.WithBlock()) //lint:ignore SA1019 many services still use it
+	}
+	cli, err := clientv3.New(config)
+	if err != nil {
+		return nil, err
+	}
+	w.t.Cleanup(func() { cli.Close() })
+	return func() (locker.Client, error) { return locker.NewFromClient(ctx, cli, seconds) }, nil
+}

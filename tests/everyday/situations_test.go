@@ -1,0 +1,115 @@
+package everyday
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// A situation is a healthy cluster or an everyday failure.
+type situation struct {
+	name string
+
+	healthy       bool          // etcd must have nothing to complain about
+	outage        bool          // the clients under test cannot reach a quorum
+	othersProceed bool          // other clients can, so they take over the locks
+	holderLost    bool          // the rival of the paused calls never releases its locks
+	passwordOnly  bool          // the situation doesn't exist without authentication
+	clientNetwork bool          // the clients' network fails, which takes proxies on real etcd
+	latency       time.Duration // added to each round trip of the clients under test
+
+	// begin causes the failure, and returns a function that repairs it, or nil.
+	begin func(w *world) (end func())
+}
+
+var situations = []situation{
+	{name: "healthy", healthy: true, begin: func(*world) func() { return nil }},
+	{name: "distant and shared with other applications", healthy: true, clientNetwork: true, latency: 40 * time.Millisecond, begin: share},
+
+	{name: "rolling restart", begin: func(w *world) func() {
+		for m := range members {
+			w.stop(m)
+			w.start(m)
+		}
+		return nil
+	}},
+	{name: "follower down", begin: func(w *world) func() { w.kill(w.follower()); return nil }},
+	{name: "leader down", begin: func(w *world) func() { w.kill(w.leader()); return nil }},
+	{name: "follower frozen", begin: func(w *world) func() { return freeze(w, w.follower()) }},
+	{name: "leader frozen", begin: func(w *world) func() { return freeze(w, w.leader()) }},
+	{name: "follower partitioned", begin: func(w *world) func() { return isolate(w, w.follower()) }},
+	{name: "leader partitioned", begin: func(w *world) func() { return isolate(w, w.leader()) }},
+
+	{name: "auth tokens expire", passwordOnly: true, begin: func(w *world) func() { expireTokens(w); return nil }},
+	{name: "auth tokens expire and follower frozen", passwordOnly: true, begin: func(w *world) func() {
+		follower := w.follower()
+		expireTokens(w)
+		return freeze(w, follower)
+	}},
+
+	{name: "client pauses briefly", clientNetwork: true, begin: func(w *world) func() {
+		w.stall(subjects)
+		time.Sleep(time.Second)
+		w.heal(subjects)
+		return nil
+	}},
+	{name: "holder crashes", clientNetwork: true, holderLost: true, begin: func(w *world) func() {
+		w.sever(holders)
+		return func() { w.heal(holders) }
+	}},
+	{name: "holder pauses", clientNetwork: true, holderLost: true, begin: func(w *world) func() { return stall(w, holders) }},
+
+	{name: "client partitioned", clientNetwork: true, outage: true, othersProceed: true, begin: func(w *world) func() { return stall(w, subjects) }},
+	{name: "quorum lost", outage: true, begin: func(w *world) func() {
+		w.kill(0, 1)
+		return func() { w.start(0, 1) }
+	}},
+	{name: "full restart", outage: true, begin: func(w *world) func() {
+		w.kill(0, 1, 2)
+		return func() { w.start(0, 1, 2) }
+	}},
+}
+
+func freeze(w *world, member int) func() {
+	w.freeze(member)
+	return func() { w.thaw(member) }
+}
+
+func isolate(w *world, member int) func() {
+	w.isolate(member)
+	return func() { w.rejoin(member) }
+}
+
+func stall(w *world, g group) func() {
+	w.stall(g)
+	return func() { w.heal(g) }
+}
+
+// expireTokens invalidates the service's auth tokens by setting its password to the same value.
+func expireTokens(w *world) {
+	_, err := w.admin.UserChangePassword(w.t.Context(), user, etcdtest.PasswordOf(user))
+	assert.NoError(w.t, err)
+}
+
+// share has another application keep writing its own keys, and compacting the history.
+func share(w *world) func() {
+	value, written := strings.Repeat("x", 1000), 0
+	return w.background(func() {
+		ctx := w.t.Context()
+		var puts []clientv3.Op
+		for range 20 {
+			written++
+			puts = append(puts, clientv3.OpPut(fmt.Sprint("other/", written%1000), value))
+		}
+		resp, err := w.admin.Txn(ctx).Then(puts...).Commit()
+		if err == nil && written%200 == 0 {
+			_, err = w.admin.Compact(ctx, resp.Header.Revision)
+		}
+		assert.NoError(w.t, err)
+	})
+}

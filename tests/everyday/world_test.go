@@ -1,0 +1,220 @@
+package everyday
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// A group is a set of clients whose network fails together.
+type group int
+
+const (
+	subjects   group = iota // the clients under test
+	holders                 // the rival of the paused calls
+	bystanders              // all other clients
+	groups
+)
+
+const members = 3
+
+// A cluster is three etcd members, real or in memory, and the network that leads to them.
+type cluster interface {
+	endpoints(group) []string
+	leader() int
+
+	stop(member int)     // shuts down gracefully, as on SIGTERM
+	kill(members ...int) // crashes, as on SIGKILL
+	start(members ...int)
+	freeze(member int) // stops the process, as on SIGSTOP; its connections stay open
+	thaw(member int)
+	isolate(member int) // partitions from all peers, but not from clients
+	rejoin(member int)
+
+	stall(group) // delivers no more traffic until heal
+	sever(group) // also closes the group's connections and refuses new ones
+	heal(group)
+
+	// complaints returns the failed RPCs and the logged warnings since the last call.
+	complaints() []string
+}
+
+// holderTTL is the TTL of the paused calls' rival in situations that take it away.
+const holderTTL = 5 * time.Second
+
+// A world is a cluster with everything that its trials share.
+type world struct {
+	cluster
+	t        *testing.T
+	password bool
+	duration time.Duration    // how long a situation lasts at least
+	spread   time.Duration    // the trials connect, and later call, at random times within this period
+	admin    *clientv3.Client // logged in as root
+	rival    locker.Client
+	holder   locker.Client // the rival of the paused calls
+	names    atomic.Int64
+}
+
+func newWorld(t *testing.T, c cluster, password bool) *world {
+	w := &world{cluster: c, t: t, password: password}
+	config := locker.Config(c.endpoints(bystanders), timeout)
+	if password {
+		anonymous := w.connectEtcd(config)
+		etcdtest.EnableAuth(t, anonymous, map[string][]string{user: {prefix}})
+		w.awaitAuth()
+		config.Username, config.Password = "root", etcdtest.PasswordOf("root")
+	}
+	w.admin = w.connectEtcd(config)
+	return w
+}
+
+// awaitAuth returns once every member has enabled authentication. A linearizable read waits for
+// that, and is then rejected.
+func (w *world) awaitAuth() {
+	for _, endpoint := range w.endpoints(bystanders) {
+		_, err := w.connectEtcd(locker.Config([]string{endpoint}, timeout)).Get(w.t.Context(), prefix)
+		require.Error(w.t, err)
+	}
+}
+
+func (w *world) connectEtcd(config clientv3.Config) *clientv3.Client {
+	cli, err := clientv3.New(config)
+	require.NoError(w.t, err)
+	w.t.Cleanup(func() { cli.Close() })
+	return cli
+}
+
+func (w *world) connectRival(g group, ttl time.Duration) locker.Client {
+	newClient, err := setup{password: w.password}.constructor(w, g, ttl)
+	require.NoError(w.t, err)
+	c, err := newClient()
+	require.NoError(w.t, err)
+	w.t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// newName returns a lock name that is not a prefix of any other.
+func (w *world) newName() string { return fmt.Sprintf("%s%06d", prefix, w.names.Add(1)) }
+
+// follower returns a member that is not the etcd leader.
+func (w *world) follower() int { return (w.leader() + 1 + int(*seed%2)) % members }
+
+// run takes all trials through a situation together.
+func (w *world) run(s situation, trials []*trial) {
+	for i, t := range trials {
+		t.restarts = (i+int(*seed%3))%3 == 0
+	}
+	w.complaints() // discards those about starting the cluster
+	ttl := time.Minute
+	if s.holderLost {
+		ttl = holderTTL
+	}
+	w.rival, w.holder = w.connectRival(bystanders, time.Minute), w.connectRival(holders, ttl)
+	w.each(trials, "before", w.spread, func(t *trial) error { return t.prepare(s) })
+	if s.outage {
+		w.runOutage(s, trials)
+	} else {
+		w.runWithQuorum(s, trials)
+	}
+	assert.NoError(w.t, w.rival.Close())
+	if err := w.holder.Close(); !s.holderLost {
+		assert.NoError(w.t, err)
+	}
+	if s.healthy {
+		assert.Empty(w.t, w.complaints(), "a healthy cluster must see no failed RPC and log no warning")
+		leases, err := w.admin.Leases(w.t.Context())
+		require.NoError(w.t, err)
+		assert.Empty(w.t, leases.Leases, "leases left after Close")
+	}
+}
+
+// runWithQuorum expects every call to succeed and every lock to survive. The failure lasts until
+// the clients are closed.
+func (w *world) runWithQuorum(s situation, trials []*trial) {
+	var end func()
+	var failing sync.WaitGroup
+	failing.Go(func() {
+		end = s.begin(w)
+		time.Sleep(w.duration)
+	})
+	defer func() {
+		failing.Wait()
+		if end != nil {
+			end()
+		}
+	}()
+	w.each(trials, "during", w.spread, (*trial).succeed)
+	failing.Wait()
+	w.each(trials, "paused call", 0, func(t *trial) error { return t.survive(s) })
+}
+
+// runOutage expects calls to return promptly while etcd is unavailable, and to succeed afterward.
+func (w *world) runOutage(s situation, trials []*trial) {
+	end := sync.OnceFunc(s.begin(w))
+	defer end()
+	over := time.After(w.duration)
+	w.each(trials, "during", 0, func(t *trial) error {
+		if !s.othersProceed || t.ttl > w.duration {
+			return t.giveUp()
+		}
+		yielded := make(chan error)
+		go func() { yielded <- t.yield() }()
+		return errors.Join(t.giveUp(), <-yielded)
+	})
+	<-over
+	end()
+	deadline := time.Now().Add(recovery)
+	w.each(trials, "after", 0, func(t *trial) error {
+		if err := t.recoverBy(deadline); err != nil {
+			return err
+		}
+		return errors.Join(t.complete(t.client), closeInTime(t.client))
+	})
+}
+
+// each runs one step of all trials concurrently, and stops the test if any of them fails. Half of
+// the trials start right away, and the others at a random time within spread.
+func (w *world) each(trials []*trial, step string, spread time.Duration, do func(*trial) error) {
+	random := rand.New(rand.NewPCG(*seed, uint64(len(w.t.Name()+step))))
+	var all sync.WaitGroup
+	for _, t := range trials {
+		delay := time.Duration(max(0, 2*random.Float64()-1) * float64(spread))
+		all.Go(func() {
+			time.Sleep(delay)
+			if err := do(t); err != nil {
+				w.t.Errorf("%v: %s: %v", t, step, err)
+			}
+		})
+	}
+	all.Wait()
+	if w.t.Failed() {
+		w.t.FailNow()
+	}
+}
+
+// background calls do ten times a second until stop is called.
+func (w *world) background(do func()) (stop func()) {
+	ctx, cancel := context.WithCancel(w.t.Context())
+	var running sync.WaitGroup
+	running.Go(func() {
+		for tick := time.Tick(100 * time.Millisecond); ctx.Err() == nil; <-tick {
+			do()
+		}
+	})
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
