@@ -231,25 +231,26 @@ func TestVerify_FindsASecondClusterWithTheSameID(t *testing.T) {
 
 // A miss proves nothing if the lease is new to the member, or no longer exists.
 func TestVerify_MissWithinOneCluster(t *testing.T) {
-	for what, misses := range map[string]func(lookup int64) bool{
-		"new lease":           func(lookup int64) bool { return lookup == 1 },
-		"etcd leader lagging": func(lookup int64) bool { return lookup <= 2 },
-		"revoked lease":       func(int64) bool { return true },
-	} {
+	// Lookups 1 and 2 are the two probes. The member that misses the lease then sends 3 and 5, and
+	// its witness sends 4.
+	for what, misses := range map[string][]int64{"new lease": {1}, "etcd leader lagging": {1, 3}, "revoked lease": {1, 3, 4, 5}} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				e := newEndpoints(t)
-				e.start("a", e.openCluster())
+				cluster := e.openCluster()
+				e.start("a", cluster)
+				e.start("b", cluster)
 				var lookups atomic.Int64
 				conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 					err := invoke(ctx, method, req, reply, cc, opts...)
-					if resp, ok := reply.(*pb.LeaseTimeToLiveResponse); ok && err == nil && misses(lookups.Add(1)) {
+					if resp, ok := reply.(*pb.LeaseTimeToLiveResponse); ok && err == nil && slices.Contains(misses, lookups.Add(1)) {
 						resp.TTL = -1
+						time.Sleep(ms)
 					}
 					return err
 				}, ShareToken)
 				require.NoError(t, conn.start())
-				require.Greater(t, lookups.Load(), int64(1))
+				require.Greater(t, lookups.Load(), int64(2))
 			})
 		})
 	}

@@ -28,25 +28,37 @@ const (
 func (c *Conn) probeEndpoints(lease int64) {
 	ctx, cancel := context.WithTimeout(c.tokens.life, probeTimeout)
 	defer cancel()
+	endpoints := c.Etcd.Endpoints()
+	members := make([]*grpc.ClientConn, len(endpoints)) // gRPC doesn't let a request choose its member
+	witnesses := make(chan *grpc.ClientConn, len(endpoints))
 	var probes sync.WaitGroup
-	for _, endpoint := range c.Etcd.Endpoints() {
-		probes.Go(func() { c.probe(c.tokens.mark(ctx), endpoint, lease) })
+	for i, endpoint := range endpoints {
+		probes.Go(func() {
+			if members[i] = c.dial(ctx, endpoint); members[i] != nil {
+				c.probe(c.tokens.mark(ctx), members[i], lease, witnesses)
+			}
+		})
 	}
 	probes.Wait()
+	for _, member := range members {
+		if member != nil {
+			member.Close()
+		}
+	}
 }
 
-// probe uses a connection of its own, because gRPC doesn't let a request choose its member.
-func (c *Conn) probe(ctx context.Context, endpoint string, lease int64) {
-	member := c.dial(ctx, endpoint)
-	if member == nil {
-		return
-	}
-	defer member.Close()
+// probe checks one member. If the member knows the lease, probe sends it to witnesses.
+func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) {
 	header, missing, err := lookUp(ctx, member, lease)
 	if TokenRefused(err) {
 		header = c.headerOfRejection(ctx, member)
 	}
-	if c.observeCluster(header.GetClusterId()) == nil && missing && c.confirmMissing(ctx, member, lease) {
+	if c.observeCluster(header.GetClusterId()) != nil || err != nil {
+		return
+	}
+	if !missing {
+		witnesses <- member
+	} else if confirmMissing(ctx, member, lease, witnesses) {
 		c.observeTwin()
 	}
 }
@@ -93,7 +105,7 @@ func lookUp(ctx context.Context, member *grpc.ClientConn, lease int64) (header *
 // member of the same cluster can miss a lease that was granted a moment ago, so a linearizable read
 // first makes it catch up. The lease may also have expired or been revoked, so it must be seen
 // alive between two misses.
-func (c *Conn) confirmMissing(ctx context.Context, member *grpc.ClientConn, lease int64) bool {
+func confirmMissing(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) bool {
 	missing := func() bool {
 		_, missing, _ := lookUp(ctx, member, lease)
 		return missing
@@ -101,20 +113,19 @@ func (c *Conn) confirmMissing(ctx context.Context, member *grpc.ClientConn, leas
 	read := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte{0}, CountOnly: true}}}
 	_, err := withoutLogin(ctx, pb.NewKVClient(member).Txn, &pb.TxnRequest{Success: []*pb.RequestOp{read}})
 	caughtUp := err == nil || errors.Is(Error(err), rpctypes.ErrPermissionDenied) // etcd checks permissions last
-	return caughtUp && missing() && c.leaseExists(ctx, lease) && missing()
+	return caughtUp && missing() && isAlive(ctx, lease, witnesses) && missing()
 }
 
-// leaseExists reports whether any member knows a lease. gRPC picks the members in turn.
-func (c *Conn) leaseExists(ctx context.Context, lease int64) bool {
-	for range 2 * c.Members() {
-		r := do(Limit{Ctx: ctx, Deadline: time.Now().Add(probeTimeout)}, c, func(ctx context.Context) (*pb.LeaseTimeToLiveResponse, error) {
-			return c.Lease.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: lease})
-		})
-		if r.Err != nil || r.Value.TTL >= 0 {
-			return r.Err == nil
-		}
+// isAlive reports whether a member that has found a lease still finds it.
+func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) bool {
+	select {
+	case witness := <-witnesses:
+		witnesses <- witness // other probes may need it too
+		_, missing, err := lookUp(ctx, witness, lease)
+		return err == nil && !missing
+	case <-ctx.Done():
+		return false
 	}
-	return false
 }
 
 // headerOfRejection returns a header from a member that rejects the client's auth token, or nil. It
