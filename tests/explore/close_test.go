@@ -1,9 +1,12 @@
 package explore
 
 import (
+	"context"
 	"runtime"
 	"strings"
 	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
 // checkClosed checks that Close has returned in time, and that it leaves nothing.
@@ -21,6 +24,76 @@ func (c *client) checkClosed(err error, took time.Duration) {
 			c.broken("client %s is closed, and the key %s is left", c.name, key)
 		}
 	}
+}
+
+// checkLeases checks that a successful Close has revoked all of the client's leases. The client
+// can't revoke a lease that etcd grants late or that a restore brings back, so those are left to
+// expire.
+func (c *client) checkLeases() {
+	var resp *pb.LeaseLeasesResponse
+	for _, m := range c.cluster.Members() { // one of them may be unresponsive
+		if resp == nil {
+			c.asOperator(m, func(ctx context.Context) { resp, _ = m.LeaseLeases(ctx, &pb.LeaseLeasesRequest{}) })
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	noQuorum := c.silent > 1 // grants have waited inside etcd, so lateGrant doesn't show them
+	if resp == nil || c.lateGrant || noQuorum || c.restores > 0 {
+		return
+	}
+	c.leasesChecked = true
+	for _, l := range resp.Leases {
+		if c.owners[l.ID] == c.name {
+			c.broken("client %s is closed, and one of its leases is left", c.name)
+		}
+	}
+}
+
+// checkLeftovers waits until the open clients have no keys left. An unused key must be gone one TTL
+// after the last fault: either its lease expires, or the janitor finds it, which lists the keys at
+// least once per TTL.
+func (h *history) checkLeftovers() {
+	began := time.Now()
+	deadline := func() time.Time { return h.calmSince(began).Add(max(ttl, h.sweepDelay()) + pauses) }
+	h.untilDeadline("a key is left", deadline, func() bool { return h.first() == nil && h.isEmpty() })
+}
+
+// sweepDelay returns how long a restored key may stay and block waiters. After a hidden restore
+// only a sweep finds the key, and it may take two sweeps to tell that the key is the client's.
+func (h *history) sweepDelay() time.Duration {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.hiddenRestore {
+		return 2 * sweepInterval
+	}
+	return 0
+}
+
+// checkExpired waits for the remaining events after all clients are closed. Nothing sends
+// keepalives anymore, so every lease must expire within one TTL of the last fault.
+func (h *history) checkExpired() {
+	began := time.Now()
+	expired := func() bool {
+		_, leases := h.cluster.Size()
+		return leases == 0 && h.isEmpty()
+	}
+	h.untilDeadline("a key, a lease or an event is left after Close", func() time.Time {
+		if expired() { // the operator may still have something to do
+			return began.Add(longest)
+		}
+		return h.calmSince(began).Add(ttl + pauses)
+	}, func() bool { return len(h.events) == 0 && expired() })
+}
+
+// calmSince returns t or the end of the last fault, whichever is later.
+func (h *history) calmSince(t time.Time) time.Time {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.calm.After(t) {
+		return h.calm
+	}
+	return t
 }
 
 // ofLibrary says for each address in the code whether only goroutines of a client run it.

@@ -6,29 +6,57 @@ import (
 	"testing"
 )
 
-// figures say what a process has explored.
+// figures summarize what a process has explored.
 type figures struct {
 	cases, of int // the number of cases, and how many were to be explored
 	histories int
-	left      int // histories that were left out, because a case had more than most
+	left      int // histories that were skipped because a case had more than -most
 	broken    int // cases that broke a guarantee
+
+	// Faults exempt calls and clients from some rules. These count the histories in which the rule
+	// still applied to at least one of them, so that a growing exemption shows up in the output.
+	outcomes int // checkOutcome
+	leases   int // checkLeases
 }
 
-const figuresFormat = "explored %d of %d cases: %d histories, %d left out; %d cases broke a guarantee"
+const figuresFormat = "explored %d of %d cases: %d histories, %d skipped; " +
+	"checked call outcomes in %d (%d%%) and leases after Close in %d (%d%%); %d cases broke a guarantee"
 
 func (f figures) String() string {
-	return fmt.Sprintf(figuresFormat, f.cases, f.of, f.histories, f.left, f.broken)
+	percent := func(n int) int { return 100 * n / max(f.histories, 1) }
+	return fmt.Sprintf(figuresFormat, f.cases, f.of, f.histories, f.left,
+		f.outcomes, percent(f.outcomes), f.leases, percent(f.leases), f.broken)
 }
 
 func (f *figures) add(other figures) {
-	f.cases, f.of, f.histories, f.left, f.broken = f.cases+other.cases, f.of+other.of, f.histories+other.histories, f.left+other.left, f.broken+other.broken
+	f.cases += other.cases
+	f.of += other.of
+	f.histories += other.histories
+	f.left += other.left
+	f.broken += other.broken
+	f.outcomes += other.outcomes
+	f.leases += other.leases
+}
+
+// count adds a finished history.
+func (f *figures) count(h *history) {
+	f.histories++
+	if h.outcomeChecked {
+		f.outcomes++
+	}
+	if h.leasesChecked {
+		f.leases++
+	}
 }
 
 var figuresLine = regexp.MustCompile(`explored \d+ of .*`)
 
 // parseFigures finds the figures in the output of a process.
 func parseFigures(t *testing.T, output string) (f figures) {
-	if _, err := fmt.Sscanf(figuresLine.FindString(output), figuresFormat, &f.cases, &f.of, &f.histories, &f.left, &f.broken); err != nil {
+	var percent int
+	_, err := fmt.Sscanf(figuresLine.FindString(output), figuresFormat, &f.cases, &f.of, &f.histories, &f.left,
+		&f.outcomes, &percent, &f.leases, &percent, &f.broken)
+	if err != nil {
 		t.Errorf("a process has not printed what it has explored: %v", err)
 	}
 	return f

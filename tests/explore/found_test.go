@@ -1,7 +1,6 @@
 package explore
 
 import (
-	"math/rand/v2"
 	"slices"
 	"testing"
 )
@@ -11,7 +10,8 @@ import (
 //
 //   - A client released a lock after a backup, and had nothing else to do. The restored lock stayed
 //     taken, because the client went on renewing its lease.
-var found = []string{"Lock0 LockWait1 backup restore", "Read0 Read1 backup restore"}
+//   - The same happened after a restore with a bumped revision, which only a sweep can detect.
+var found = []string{"Lock0 LockWait1 backup restore", "Read0 Read1 backup restore", "Lock0 Lock1 backup restore-bump"}
 
 func TestFound(t *testing.T) {
 	if *only != "" {
@@ -23,7 +23,7 @@ func TestFound(t *testing.T) {
 			continue
 		}
 		explored++
-		e := &exploration{T: t, scenario: s, random: rand.New(rand.NewPCG(*seed, 0))}
+		e := newExploration(t, s)
 		if h := e.search(1, 1000); h != nil {
 			t.Errorf("%v, with the choices %v: %v\n%s", s, h.made, h.faults, h.printed())
 		}

@@ -1,8 +1,10 @@
 package explore
 
 import (
+	"slices"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
@@ -17,6 +19,25 @@ func (u *user) checkJob(tick time.Time) {
 	u.note("%s runs the job for %s", u.name, tick.Format(time.TimeOnly))
 	if last := lastRun(u.keys[lock+onceSuffix]); !last.Before(tick) && u.restores == 0 && !u.harmed {
 		u.broken("%s runs the job for %s again", u.name, tick.Format(time.TimeOnly))
+	}
+}
+
+// storesTick reports whether a request stores the last finished tick of the job.
+func storesTick(request any) bool {
+	txn, _ := request.(*pb.TxnRequest)
+	return slices.ContainsFunc(txn.GetSuccess(), func(op *pb.RequestOp) bool {
+		return string(op.GetRequestPut().GetKey()) == lock+onceSuffix || op.GetRequestTxn() != nil && storesTick(op.GetRequestTxn())
+	})
+}
+
+// tickStored records that the client has received the response to a request that stores the tick.
+func (c *client) tickStored() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, u := range c.users {
+		if u.client == c && u.stores && u.succeeded {
+			u.stored = time.Now()
+		}
 	}
 }
 

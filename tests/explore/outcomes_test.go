@@ -1,0 +1,99 @@
+package explore
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcd/request"
+	"github.com/PumpkinSeed/locker/internal/protocol"
+)
+
+// mayReturn reports whether something that has happened to this call or its client explains err.
+// ran reports whether the call acquired the lock. The caller must hold mu, as for everything in
+// this file except checkCalls.
+func (u *user) mayReturn(ran bool, err error) bool {
+	c := u.client
+	switch {
+	case errors.Is(err, locker.ErrClosed) && c.closes:
+		return true
+	case errors.Is(err, context.Canceled) && !u.gaveUp.IsZero():
+		return true
+	case errors.Is(err, request.ErrTwoClusters) && u.newCluster:
+		return true
+	case u.foundForeignKey(err):
+		return true
+	case errors.Is(err, locker.ErrLost):
+		return c.isUnreachable() || c.robbed
+	case errors.Is(err, locker.ErrNoAnswer):
+		return c.isUnreachable() || !ran && !u.waits && c.isDelayed()
+	}
+	return errors.Is(err, context.DeadlineExceeded) && !ran && !u.waits
+}
+
+// foundForeignKey reports whether err rightly complains about the key that the disturbance "take"
+// has put. That key has no lease, so a semaphore attributes it to another program.
+func (u *user) foundForeignKey(err error) bool {
+	var foreign protocol.ForeignKeyError
+	return errors.As(err, &foreign) && slices.ContainsFunc(u.versions, func(v version) bool { return v.key == foreign.Key && v.owner == "" })
+}
+
+// isUnreachable reports whether the client has had a fault that hedging can't hide.
+func (c *client) isUnreachable() bool { return c.impaired || c.delay >= slow }
+
+// isDelayed reports whether the client may have had to wait for one of its messages.
+func (c *client) isDelayed() bool { return c.impaired || c.delay >= late || c.silent > 0 }
+
+// mayFail reports whether the call was canceled or its client was closed or unreachable. Unlike
+// a brief delay, these faults excuse even a waiting call.
+func (u *user) mayFail() bool {
+	return u.client.isUnreachable() || u.client.closes || !u.gaveUp.IsZero()
+}
+
+// isAffected reports whether any fault, however small, has hit this call or its client.
+func (u *user) isAffected() bool { return u.mayFail() || u.client.isDelayed() || u.client.robbed }
+
+// checkCalls checks the outcomes of the calls once they have all returned.
+func (h *history) checkCalls() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	// If no message is late, clients wait for nothing but messages. A longer run means that a
+	// notification was missed and only a periodic read revealed the change.
+	polls := slices.ContainsFunc(h.users, func(u *user) bool { return u.pauses })
+	if took := time.Since(h.start); took > pauses && h.worst < late && !h.rested && !h.disturbed && !polls && !delayed {
+		h.broken("the calls took %v, although no message was late", took)
+	}
+	for _, u := range h.users {
+		u.checkOutcome()
+	}
+}
+
+// checkOutcome checks that a call either acquired the lock or had a reason not to. It skips jobs
+// and partitions, whose replicas may stay on standby, and calls that a fault excuses.
+func (u *user) checkOutcome() {
+	if u.ended == 0 || u.pauses || u.mayFail() || !u.waits && u.isAffected() {
+		return
+	}
+	u.outcomeChecked = true
+	switch {
+	case u.succeeded || u.foundForeignKey(u.err):
+	case u.call.name == "DoAll" && u.client.robbed && errors.Is(u.err, locker.ErrLost):
+		// DoAll gives up if it loses one lock while it acquires the other.
+	case u.waits:
+		u.broken("%s of %s returned without the lock: %v", u.call.name, u.name, u.err)
+	case !slices.ContainsFunc(u.users, u.blockedBy):
+		u.broken("%s of %s was rejected, but no conflicting call acquired the lock", u.call.name, u.name)
+	}
+}
+
+// blockedBy reports whether the other call justifies rejecting this one. It must have acquired the
+// lock, before or afterward, because two callers must not reject each other. A call that a fault
+// has affected may have put a key without acquiring the lock, and the key may outlast the call.
+func (u *user) blockedBy(other *user) bool {
+	if other == u || other.called > u.ended || u.reads() && other.reads() {
+		return false
+	}
+	return other.isAffected() || other.succeeded && (other.ended >= u.called || other.leaves)
+}
