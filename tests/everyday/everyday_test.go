@@ -19,12 +19,14 @@ import (
 	"math/rand/v2"
 	"runtime/debug"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
 	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/PumpkinSeed/locker/internal/simnet"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 var (
@@ -38,7 +40,6 @@ var ttls = []time.Duration{5 * time.Second, 15 * time.Second}
 func TestMain(m *testing.M) {
 	etcd.IgnoreSuspension()
 	debug.SetGCPercent(400) // the matrix creates thousands of short-lived clients
-	etcdtest.Parallel(10)   // the real clusters mostly wait
 	etcdtest.Main(m)
 }
 
@@ -69,26 +70,42 @@ func TestVirtual(t *testing.T) {
 // TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full, each
 // failure gets half of the calls, and only the setups with a password, which are the harder case.
 func TestReal(t *testing.T) {
+	var healthy, slow, others []func()
 	for i, situation := range situations {
-		for _, password := range []bool{true, false} {
-			if !password && (situation.passwordOnly || i > 0 && !*full) {
-				continue
+		for auth, password := range map[string]bool{"password": true, "anonymous": false} {
+			run := func() {
+				t.Run(situation.name+"/"+auth, func(t *testing.T) { runReal(t, situation, password, uint64(i)) })
 			}
-			t.Run(situation.name+map[bool]string{true: "/password", false: "/anonymous"}[password], func(t *testing.T) {
-				t.Parallel()
-				w := newWorld(t, newRealCluster(t, situation), password)
-				w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
-				fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != password })
-				var trials []*trial
-				for j, n := range rand.New(rand.NewPCG(*seed, uint64(i))).Perm(len(calls)) {
-					if n >= len(calls)/2 && !situation.healthy && !*full {
-						continue
-					}
-					setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]
-					trials = append(trials, &trial{world: w, call: calls[j], setup: setup, ttl: ttl})
-				}
-				w.run(situation, trials)
-			})
+			switch {
+			case !password && (situation.passwordOnly || i > 0 && !*full):
+			case situation.healthy:
+				healthy = append(healthy, run)
+			case situation.slow:
+				slow = append(slow, run)
+			default:
+				others = append(others, run)
+			}
 		}
 	}
+	// A cluster on an overloaded machine isn't healthy, so most failures wait for their turn.
+	runAll := func(runs []func()) { syncutil.ForEach(runs, 7, func(run func()) { run() }) }
+	var background sync.WaitGroup
+	background.Go(func() { runAll(slow) })
+	runAll(healthy)
+	runAll(others)
+	background.Wait()
+}
+
+func runReal(t *testing.T, s situation, password bool, salt uint64) {
+	w := newWorld(t, newRealCluster(t, s), password)
+	w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
+	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != password })
+	var trials []*trial
+	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(calls)) {
+		if n < len(calls)/2 || s.healthy || *full {
+			setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]
+			trials = append(trials, &trial{world: w, call: calls[i], setup: setup, ttl: ttl})
+		}
+	}
+	w.run(s, trials)
 }
