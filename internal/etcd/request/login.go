@@ -57,9 +57,9 @@ func LogIn(ctx context.Context, members int, send func(context.Context) (*pb.Aut
 	defer c.Close()
 	c.Members = func() int { return members }
 	deadline, _ := ctx.Deadline()
-	r := do(c.loginLimit(ctx, deadline, max(time.Until(deadline)/4, time.Second)), c, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
-		return send(unmark(ctx))
-	})
+	hedge := max(time.Until(deadline)/4, time.Second)
+	limit := c.loginLimit(ctx, deadline.Add(time.Second), hedge) // later than ctx, so that ctx ends the login
+	r := do(limit, c, func(ctx context.Context) (*pb.AuthenticateResponse, error) { return send(unmark(ctx)) })
 	return r.Value, r.Err
 }
 
