@@ -67,8 +67,8 @@ func TestVirtual(t *testing.T) {
 	}
 }
 
-// TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full, each
-// failure gets half of the calls, and only the setups with a password, which are the harder case.
+// TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full,
+// each failure gets half of the calls, and only the setups with a password, the harder case.
 func TestReal(t *testing.T) {
 	var healthy, slow, others []func()
 	for i, situation := range situations {

@@ -14,8 +14,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 )
 
-// The in-memory network replaces the sockets below the library's own dialer, so that even locker.New
-// runs in virtual time with nothing else changed.
+// The in-memory network replaces the sockets below the library's own dialer, so that even
+// locker.New runs in virtual time with nothing else changed.
 func init() {
 	dial.Connect = func(d *net.Dialer, ctx context.Context, network, address string) (net.Conn, error) {
 		r, ok := routes.Load(address)

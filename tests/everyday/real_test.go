@@ -85,7 +85,7 @@ func (c *realCluster) sever(g group) {
 }
 
 var (
-	// alertedRPCs matches the series that etcd's stock alert etcdHighNumberOfFailedGRPCRequests counts.
+	// alertedRPCs matches the series that the stock alert etcdHighNumberOfFailedGRPCRequests counts.
 	alertedRPCs = regexp.MustCompile(`^grpc_server_handled_total.*"(Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded)"`)
 
 	// slowMachine matches the warnings that report only how busy the test machine is.

@@ -339,7 +339,7 @@ func (h handler) admit(ctx context.Context) (context.Context, error) {
 }
 
 // forward drops a request if the leader has failed and no election has happened yet, as etcd does
-// with proposals and keepalives. Etcd retries reads, so this is the worse case for them.
+// with proposals and keepalives. Real etcd retries reads, so they fare worse here.
 func (h handler) forward(ctx context.Context) error {
 	h.cluster.mu.Lock()
 	lost := !h.cluster.members[h.cluster.leader()].up

@@ -300,8 +300,7 @@ func TestVerify_UnresponsiveMember(t *testing.T) {
 	})
 }
 
-// With grpc.WithBlock, dialing a member that is down never returns. That neither blocks Close nor
-// piles up goroutines.
+// With grpc.WithBlock, dialing a member that is down never returns. That must not block Close.
 func TestVerify_BlockingDialer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)
@@ -314,9 +313,6 @@ func TestVerify_BlockingDialer(t *testing.T) {
 		require.NoError(t, conn.start())
 		require.LessOrEqual(t, time.Since(began), maxStart+youth)
 		began = time.Now()
-		if member := conn.dial(t.Context(), "b"); member != nil { // clientv3 3.7 ignores the option
-			member.Close()
-		}
 		conn.tokens.end()
 		conn.tokens.running.Wait()
 		require.Zero(t, time.Since(began))

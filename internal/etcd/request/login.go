@@ -58,7 +58,7 @@ func LogIn(ctx context.Context, members int, send func(context.Context) (*pb.Aut
 	c.Members = func() int { return members }
 	deadline, _ := ctx.Deadline()
 	hedge := max(time.Until(deadline)/4, time.Second)
-	limit := c.loginLimit(ctx, deadline.Add(time.Second), hedge) // later than ctx, so that ctx ends the login
+	limit := c.loginLimit(ctx, deadline.Add(time.Second), hedge) // lets ctx expire first
 	r := do(limit, c, func(ctx context.Context) (*pb.AuthenticateResponse, error) { return send(unmark(ctx)) })
 	return r.Value, r.Err
 }

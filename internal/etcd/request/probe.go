@@ -66,15 +66,19 @@ func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, 
 // dial connects to one endpoint. It returns nil if that fails or ctx is done.
 //
 // With grpc.WithBlock, clientv3 keeps dialing a member that is down, and only closing the etcd
-// client is sure to stop it. So nothing waits for this goroutine, and each endpoint has at most one.
+// client is sure to stop it. Nothing waits for the goroutine, but each endpoint has at most one.
 func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
-	if _, busy := c.dialing.LoadOrStore(endpoint, struct{}{}); busy {
+	stored, _ := c.dialing.LoadOrStore(endpoint, make(chan struct{}, 1))
+	busy := stored.(chan struct{})
+	select {
+	case busy <- struct{}{}:
+	case <-ctx.Done():
 		return nil
 	}
 	dialed := make(chan *grpc.ClientConn)
 	go func() {
 		member, _ := c.Etcd.Dial(endpoint) // nil on error
-		c.dialing.Delete(endpoint)
+		<-busy
 		select {
 		case dialed <- member:
 		case <-ctx.Done():
