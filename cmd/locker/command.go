@@ -11,10 +11,6 @@ import (
 	"slices"
 	"strings"
 	"text/tabwriter"
-
-	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"github.com/PumpkinSeed/locker"
 )
 
 // A command is one of the words that may come first on the command line.
@@ -96,16 +92,16 @@ func (in *invocation) parse(args []string) error {
 }
 
 // withName connects to etcd, and calls f with the only argument, the name of a lock.
-func (in *invocation) withName(args []string, f func(etcd *clientv3.Client, locks locker.Client, name string) error) error {
+func (in *invocation) withName(args []string, f func(c *conn, name string) error) error {
 	if len(args) != 1 {
 		return usage("locker %s takes one name, after its flags; see locker %[1]s -h", in.name)
 	}
-	etcd, locks, err := in.connect(context.Background(), readTTL)
+	c, err := in.connect(context.Background(), readTTL)
 	if err != nil {
 		return err
 	}
-	defer disconnect(etcd, locks)
-	return f(etcd, locks, args[0])
+	defer c.close()
+	return f(c, args[0])
 }
 
 func help(args []string) error {

@@ -9,8 +9,6 @@ import (
 	"strconv"
 	"strings"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
@@ -25,16 +23,16 @@ lock is free.`,
 	setUp: func(in *invocation) func([]string) error {
 		asJSON := in.own.Bool("json", false, "for scripts")
 		return func(args []string) error {
-			return in.withName(args, func(etcd *clientv3.Client, locks locker.Client, name string) error {
-				return in.get(etcd, locks, name, *asJSON)
+			return in.withName(args, func(c *conn, name string) error {
+				return get(c, name, *asJSON)
 			})
 		}
 	},
 }
 
-func (in *invocation) get(etcd *clientv3.Client, locks locker.Client, name string, asJSON bool) error {
+func get(c *conn, name string, asJSON bool) error {
 	if job, isTick := strings.CutSuffix(name, tickSuffix); isTick && !asJSON && isTerminal(os.Stdout) { // people read local times
-		if run, err := in.lastRun(context.Background(), etcd, job); err == nil && !run.tick.IsZero() {
+		if run, err := lastRun(context.Background(), c, job); err == nil && !run.tick.IsZero() {
 			text := shownTick(run.tick)
 			if !run.ended.IsZero() {
 				text += ", finished " + run.String()
@@ -43,12 +41,12 @@ func (in *invocation) get(etcd *clientv3.Client, locks locker.Client, name strin
 			return err
 		}
 	}
-	value, err := locks.Get(name)
+	value, err := c.locks.Get(name)
 	holders := []holder{{Holder: locker.Holder{Value: value}}}
 	if errors.As(err, new(locker.LockNotFound)) {
 		free := err
-		if holders, _, err = holdersOf(context.Background(), locks, keys.Door(name)); err == nil && len(holders) == 0 {
-			return in.hint(etcd, locks, name, free)
+		if holders, _, err = holdersOf(context.Background(), c.locks, keys.Door(name)); err == nil && len(holders) == 0 {
+			return hint(c, name, free)
 		}
 	}
 	for _, h := range holders {
@@ -77,11 +75,11 @@ func printValue(name string, h holder, asJSON bool) error {
 
 // hint adds to the error for a free lock that there is a semaphore of the same name, or locks with
 // similar names.
-func (c *connection) hint(etcd *clientv3.Client, locks locker.Client, name string, free error) error {
-	if slots, err := locks.Holders(context.Background(), keys.SlotQueue(name)); err == nil && len(slots) > 0 {
+func hint(c *conn, name string, free error) error {
+	if slots, err := c.locks.Holders(context.Background(), keys.SlotQueue(name)); err == nil && len(slots) > 0 {
 		return fmt.Errorf("%w; to see the slots of the semaphore: locker list %s", free, word(name))
 	}
-	return fmt.Errorf("%w%s", free, c.similar(etcd, name))
+	return fmt.Errorf("%w%s", free, similar(c, name))
 }
 
 // isTerminal reports whether a file is a terminal, or a similar device.

@@ -51,7 +51,7 @@ type order struct {
 // startGuard starts the guard of the command of a run. The command begins with the first order. It
 // is not among the arguments of the guard. So `pkill -9 -f`, with the name of the command, spares
 // the guard, which then ends what is left.
-func startGuard(o runOptions, environment []string) (*guardProcess, error) {
+func startGuard(argv, environment []string, leave bool) (*guardProcess, error) {
 	g := &guardProcess{ended: make(chan struct{}), settings: settingsUnder(unix.Getpgrp())}
 	if _, err := unix.Wait4(-1, nil, unix.WNOHANG, nil); err == nil {
 		g.spared = family(0, nil)
@@ -84,8 +84,8 @@ func startGuard(o runOptions, environment []string) (*guardProcess, error) {
 		defer close(g.ended)
 		g.cmd.Wait()
 	}()
-	lines := fmt.Appendln(nil, o.leave, len(o.argv))
-	for _, word := range o.argv {
+	lines := fmt.Appendln(nil, leave, len(argv))
+	for _, word := range argv {
 		lines = fmt.Appendf(lines, "%q\n", word)
 	}
 	g.orders.Write(lines) // fails if the guard has ended

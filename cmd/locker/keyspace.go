@@ -10,7 +10,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
 	cluster "github.com/PumpkinSeed/locker/internal/etcd"
@@ -26,9 +25,9 @@ type keyspace struct {
 
 // reader returns a client that reads and watches keys even if a member is silent. The caller must
 // call stop.
-func (c *connection) reader(etcd *clientv3.Client) (client *cluster.Client, stop func()) {
+func (c *conn) reader() (client *cluster.Client, stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
-	client = cluster.New(etcd, cluster.Config{Timeout: time.Duration(c.timeout), Log: slog.New(slog.DiscardHandler), Open: ctx, Live: ctx}, func() bool { return true })
+	client = cluster.New(c.etcd, cluster.Config{Timeout: time.Duration(c.timeout), Log: slog.New(slog.DiscardHandler), Open: ctx, Live: ctx}, func() bool { return true })
 	return client, func() {
 		cancel()
 		client.Wait()
@@ -36,8 +35,8 @@ func (c *connection) reader(etcd *clientv3.Client) (client *cluster.Client, stop
 }
 
 // readAll returns the keys that begin with a prefix.
-func (c *connection) readAll(etcd *clientv3.Client, prefix string) (keyspace, error) {
-	client, stop := c.reader(etcd)
+func readAll(c *conn, prefix string) (keyspace, error) {
+	client, stop := c.reader()
 	defer stop()
 	k := keyspace{prefix: prefix}
 	return k, c.explain(k.read(context.Background(), client))

@@ -41,7 +41,7 @@ func TestKeyspace_Holders(t *testing.T) {
 					want[i].Waiters[j].LeaseID = ""
 				}
 			}
-			k, err := testConnection.readAll(etcd, prefix)
+			k, err := readAll(&conn{connection: testConnection, etcd: etcd}, prefix)
 			require.NoError(t, err)
 			require.Equal(t, want, k.holders(), prefix)
 		}
@@ -60,7 +60,7 @@ func TestKeyspace_Pages(t *testing.T) {
 			_, err := etcd.Put(t.Context(), fmt.Sprintf("%d/%d", n, i), "")
 			require.NoError(t, err)
 		}
-		k, err := testConnection.readAll(etcd, fmt.Sprint(n, "/"))
+		k, err := readAll(&conn{connection: testConnection, etcd: etcd}, fmt.Sprint(n, "/"))
 		require.NoError(t, err)
 		require.Len(t, k.kvs, n)
 	}
@@ -77,7 +77,7 @@ func TestKeyspace_Plain(t *testing.T) {
 			require.NoError(t, err)
 		}
 		names := func(prefix string) string {
-			k, err := testConnection.readAll(etcd, prefix)
+			k, err := readAll(&conn{connection: testConnection, etcd: etcd}, prefix)
 			require.NoError(t, err)
 			var all []string
 			for _, h := range k.holders() {

@@ -134,7 +134,7 @@ func readerOf(pipe string) (process string) {
 
 // heldByAncestors returns the locks that the processes above this one have in heldVariable. The
 // environment of this process may have lost it, as behind env -i.
-func heldByAncestors() (entries []string) {
+func heldByAncestors(heldVariable string) (entries []string) {
 	for pid := os.Getppid(); pid > 0; {
 		environment, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid))
 		for variable := range strings.SplitSeq(string(environment), "\x00") {

@@ -13,8 +13,8 @@ func gate([]string) error { return errNoRun }
 
 var errNoRun = errors.New("run needs process groups and their signals, which this system has not: it could not keep its word")
 
-func (in *invocation) runUnderLocks(runOptions, []string) error { return errNoRun }
+func runUnderLocks(*connection, runOptions, []string) error { return errNoRun }
 
 func readerGone(*os.File) bool { return false }
 
-func heldByAncestors() []string { return nil }
+func heldByAncestors(string) []string { return nil }

@@ -34,7 +34,7 @@ func family(group int, _ []int) []int { return processGroup(group) }
 func nameOf(pid int) string { return fmt.Sprintf("process group %d", -pid) }
 
 // heldByAncestors returns nothing: these systems do not show the environment of other processes.
-func heldByAncestors() []string { return nil }
+func heldByAncestors(string) []string { return nil }
 
 // emptied names the file to which the output of the command would have gone if that is empty. It
 // returns nothing for a file to which the shell appends, and for a pipe.

@@ -4,6 +4,6 @@ package main
 
 import "errors"
 
-func (in *invocation) top(string) error {
+func top(*connection, string) error {
 	return errors.New("top needs a terminal of Unix; locker list shows the locks once")
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
@@ -20,12 +19,12 @@ const maxSimilar = 5
 // similar returns the end of a message that a person gets who looks for a lock in vain: the locks
 // and jobs whose names contain the last part of the name. A name may lack its prefix, or have other
 // capitals. A script gets nothing, because it may ask each second, and the search reads all keys.
-func (c *connection) similar(etcd *clientv3.Client, name string) string {
+func similar(c *conn, name string) string {
 	part := strings.ToLower(path.Base(strings.Trim(name, "*/")))
 	if !isTerminal(os.Stderr) || part == "." {
 		return ""
 	}
-	client, stop := c.reader(etcd)
+	client, stop := c.reader()
 	defer stop()
 	ctx, cancel := context.WithTimeout(context.Background(), time.Duration(c.timeout))
 	defer cancel()

@@ -20,7 +20,7 @@ import (
 
 // take connects to etcd and takes all locks. On an error nothing is held. An outage of etcd during
 // the wait is no error. With -wait that is also true of the connection.
-func (in *invocation) take(ctx context.Context, o runOptions) (*held, error) {
+func take(ctx context.Context, settings *connection, o runOptions) (*held, error) {
 	waiting := ctx
 	if o.wait > 0 {
 		var cancel context.CancelFunc
@@ -30,7 +30,7 @@ func (in *invocation) take(ctx context.Context, o runOptions) (*held, error) {
 	say := announcer{silent: !o.talks(), leases: map[int64]bool{}}
 	patient := o.wait > 0
 	for again := false; ; again = true {
-		h, connected, err := in.takeAll(waiting, o, &say)
+		h, connected, err := takeAll(waiting, settings, o, &say)
 		patient = patient || connected && !o.try
 		if err == nil || !patient || waiting.Err() != nil || !heals(err) {
 			return h, err
@@ -38,7 +38,7 @@ func (in *invocation) take(ctx context.Context, o runOptions) (*held, error) {
 		if !again && !say.silent {
 			say.say("trying again: " + strings.TrimPrefix(err.Error(), "locker: "))
 		}
-		in.dialTimeout = max(in.dialTimeout, min(2*in.dialTimeout, span(time.Minute))) // etcd may be busy with the logins of other runs
+		settings.dialTimeout = max(settings.dialTimeout, min(2*settings.dialTimeout, span(time.Minute))) // etcd may be busy with the logins of other runs
 		select {
 		case <-time.After(cluster.MaxBackoff):
 		case <-waiting.Done():
@@ -58,22 +58,22 @@ func heals(err error) bool {
 	return false
 }
 
-func (in *invocation) takeAll(waiting context.Context, o runOptions, say *announcer) (h *held, connected bool, err error) {
+func takeAll(waiting context.Context, settings *connection, o runOptions, say *announcer) (h *held, connected bool, err error) {
 	life, end := context.WithCancel(context.Background()) // of the client: the end of the wait ends it only while it connects
 	stop := context.AfterFunc(waiting, end)
-	etcd, locks, err := in.connect(life, time.Duration(o.ttl), grpc.WithChainUnaryInterceptor(say.note))
+	c, err := settings.connect(life, time.Duration(o.ttl), grpc.WithChainUnaryInterceptor(say.note))
 	if !stop() && err == nil { // the wait has ended the client that has just connected
-		err = errors.Join(context.Cause(waiting), disconnect(etcd, locks))
+		err = errors.Join(context.Cause(waiting), c.close())
 	}
 	if err != nil {
 		end()
 		if waiting.Err() != nil && statusOf(err) != statusUnreachable { // err says that the client was closed
-			err = in.explain(cluster.After(waiting.Err(), cluster.LastAttempt(err)))
+			err = settings.explain(cluster.After(waiting.Err(), cluster.LastAttempt(err)))
 		}
 		return nil, false, err
 	}
-	h = &held{connection: in.connection, etcd: etcd, locks: locks, tokens: make([]int64, len(o.names)), lost: context.Background()}
-	say.conn = etcd.ActiveConnection()
+	h = &held{conn: c, tokens: make([]int64, len(o.names)), lost: context.Background()}
+	say.conn = c.etcd.ActiveConnection()
 	t := taking{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
 	if _, err = several.Acquire(len(t.names), &t); err == nil {
 		t.keep(len(t.names))
@@ -195,7 +195,7 @@ func (h *held) otherKind(ctx context.Context, name string, o runOptions) string 
 	case o.slots > 0:
 	case o.shared || o.exclusive:
 		lock := locker.Holder{Name: name}
-		if err := h.addKey(ctx, h.etcd, &lock); err == nil && lock.Token != 0 {
+		if err := addKey(ctx, h.conn, &lock); err == nil && lock.Token != 0 {
 			return shown(lock.Value)
 		}
 	default:
@@ -249,7 +249,7 @@ func (h *held) holderText(ctx context.Context, name, queue string, o runOptions)
 // wait while its caller reads, because it may wait for a writer that waits for the caller.
 func (h *held) heldByCallers(ctx context.Context, queue string, o runOptions) bool {
 	callers := map[string]bool{}
-	for _, entry := range append(strings.Fields(os.Getenv(heldVariable)), heldByAncestors()...) {
+	for _, entry := range append(strings.Fields(os.Getenv(heldVariable)), heldByAncestors(heldVariable)...) {
 		_, escaped, _ := strings.Cut(entry, ":")
 		if key, err := url.QueryUnescape(escaped); err == nil && keys.WaitOf(key) == queue {
 			callers[entry] = true

@@ -15,7 +15,7 @@ import (
 func TestTaking_Silence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		run := taking{held: &held{locks: server.NewClient()}, ctx: t.Context(), o: runOptions{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
+		run := taking{held: &held{conn: &conn{locks: server.NewClient()}}, ctx: t.Context(), o: runOptions{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
 		require.True(t, run.Try(0))
 		server.Freeze()
 		began := time.Now()

@@ -29,13 +29,13 @@ const (
 )
 
 // top shows locks until it is ended.
-func (in *invocation) top(prefix string) error {
-	etcd, locks, err := in.connect(context.Background(), readTTL)
+func top(settings *connection, prefix string) error {
+	c, err := settings.connect(context.Background(), readTTL)
 	if err != nil {
 		return err
 	}
-	defer disconnect(etcd, locks)
-	client, stop := in.reader(etcd)
+	defer c.close()
+	client, stop := c.reader()
 	defer stop()
 	v := newView(prefix)
 	signals := make(chan os.Signal, 16)
@@ -54,7 +54,7 @@ func (in *invocation) top(prefix string) error {
 	changes := syncutil.NewMailbox[cluster.Event]()
 	defer client.Watch(prefix, cluster.WatchOptions{Prefix: true}, changes.Add).Close()
 	opened := changes.Added // later a frame has the changes of a second
-	p := newPoller(etcd, client, prefix)
+	p := newPoller(c.etcd, client, prefix)
 	defer p.stop()
 	ticks := time.NewTicker(frameInterval)
 	defer ticks.Stop()
@@ -90,7 +90,7 @@ func (in *invocation) top(prefix string) error {
 			}
 		}
 		if err != nil {
-			return in.explain(err)
+			return c.explain(err)
 		}
 	}
 }

@@ -17,7 +17,7 @@ import (
 func TestPoller_Rest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		etcd := lockertest.NewServer(t).Etcd()
-		client, stop := testConnection.reader(etcd)
+		client, stop := (&conn{connection: testConnection, etcd: etcd}).reader()
 		defer stop()
 		p, v := newPoller(etcd, client, ""), newView("")
 		defer p.stop()

@@ -157,7 +157,7 @@ ends.`,
 			if len(args) > 1 {
 				return usage("locker top takes one prefix, after its flags")
 			}
-			return in.top(strings.Join(args, ""))
+			return top(in.connection, strings.Join(args, ""))
 		}
 	},
 }
