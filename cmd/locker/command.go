@@ -11,6 +11,10 @@ import (
 	"slices"
 	"strings"
 	"text/tabwriter"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
 // A command is one of the words that may come first on the command line.
@@ -40,27 +44,21 @@ func find(name string) (command, error) {
 			return c, nil
 		}
 	}
-	return command{}, usage("there is no command %q; see locker help", name)
+	return command{}, exit.Usagef("there is no command %q; see locker help", name)
 }
 
 // An invocation is a command with its flags.
 type invocation struct {
 	command
-	*connection
+	*connect.Settings
 	own *flag.FlagSet
 	do  func(args []string) error
 }
 
-func (c command) prepare(conn *connection) *invocation {
-	in := &invocation{command: c, connection: conn, own: newFlags()}
+func (c command) prepare(conn *connect.Settings) *invocation {
+	in := &invocation{command: c, Settings: conn, own: cli.NewFlagSet()}
 	in.do = c.setUp(in)
 	return in
-}
-
-func newFlags() *flag.FlagSet {
-	flags := flag.NewFlagSet("", flag.ContinueOnError)
-	flags.SetOutput(io.Discard)
-	return flags
 }
 
 // run parses the arguments after the name of the command, and runs it.
@@ -73,13 +71,13 @@ func (in *invocation) run(args []string) error {
 }
 
 func (in *invocation) parse(args []string) error {
-	all := newFlags()
-	for _, flags := range []*flag.FlagSet{in.own, in.connection.flags()} {
+	all := cli.NewFlagSet()
+	for _, flags := range []*flag.FlagSet{in.own, in.Settings.Flags()} {
 		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })
 	}
 	err := all.Parse(args)
 	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") { // -h may be the value of a variable
-		return usage("-h is a flag, and nothing was done; a name that begins with a dash comes after --")
+		return exit.Usagef("-h is a flag, and nothing was done; a name that begins with a dash comes after --")
 	}
 	if err != nil {
 		return helpOr(err, "locker "+in.name+" -h", func() { in.help(os.Stdout) })
@@ -92,15 +90,15 @@ func (in *invocation) parse(args []string) error {
 }
 
 // withName connects to etcd, and calls f with the only argument, the name of a lock.
-func (in *invocation) withName(args []string, f func(c *conn, name string) error) error {
+func (in *invocation) withName(args []string, f func(c *connect.Conn, name string) error) error {
 	if len(args) != 1 {
-		return usage("locker %s takes one name, after its flags; see locker %[1]s -h", in.name)
+		return exit.Usagef("locker %s takes one name, after its flags; see locker %[1]s -h", in.name)
 	}
-	c, err := in.connect(context.Background(), readTTL)
+	c, err := in.Connect(context.Background(), connect.ReadTTL)
 	if err != nil {
 		return err
 	}
-	defer c.close()
+	defer c.Close()
 	return f(c, args[0])
 }
 
@@ -111,7 +109,7 @@ func help(args []string) error {
 	}
 	c, err := find(args[0])
 	if err == nil {
-		c.prepare(&connection{}).help(os.Stdout)
+		c.prepare(&connect.Settings{}).help(os.Stdout)
 	}
 	return err
 }
@@ -124,7 +122,7 @@ func (in *invocation) help(w io.Writer) {
 	}
 	printFlags(w, "OPTIONS", in.own)
 	if !in.offline {
-		printFlags(w, "CONNECTION", new(connection).flags()) // with the defaults, and not with a password from the environment
+		printFlags(w, "CONNECTION", new(connect.Settings).Flags()) // with the defaults, and not with a password from the environment
 	}
 	fmt.Fprintf(w, "\nDESCRIPTION\n%s\n", indented(in.description))
 }

@@ -6,6 +6,9 @@ import (
 	"io"
 	"os"
 	"strings"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
 // completionCommand is a function, because a variable would depend on itself through commands.
@@ -22,7 +25,7 @@ to run.`,
 				if len(args) == 3 && args[0] == "words" {
 					return printWords(os.Stdout, args[1], args[2])
 				} else if len(args) != 1 || scripts[args[0]] == "" {
-					return usage("locker completion takes bash, zsh or fish")
+					return exit.Usagef("locker completion takes bash, zsh or fish")
 				}
 				_, err := fmt.Print(scripts[args[0]])
 				return err
@@ -55,10 +58,10 @@ func printWords(w io.Writer, name, current string) error {
 		fmt.Fprintln(w, "help\tdescribe a command and its flags")
 	}
 	if name != "help" && !c.offline {
-		new(connection).flags().VisitAll(line)
+		new(connect.Settings).Flags().VisitAll(line)
 	}
 	if err == nil {
-		c.prepare(new(connection)).own.VisitAll(line)
+		c.prepare(new(connect.Settings)).own.VisitAll(line)
 	}
 	return nil
 }

@@ -10,6 +10,10 @@ import (
 	"strings"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
@@ -23,30 +27,30 @@ lock is free.`,
 	setUp: func(in *invocation) func([]string) error {
 		asJSON := in.own.Bool("json", false, "for scripts")
 		return func(args []string) error {
-			return in.withName(args, func(c *conn, name string) error {
+			return in.withName(args, func(c *connect.Conn, name string) error {
 				return get(c, name, *asJSON)
 			})
 		}
 	},
 }
 
-func get(c *conn, name string, asJSON bool) error {
-	if job, isTick := strings.CutSuffix(name, tickSuffix); isTick && !asJSON && isTerminal(os.Stdout) { // people read local times
-		if run, err := lastRun(context.Background(), c, job); err == nil && !run.tick.IsZero() {
-			text := shownTick(run.tick)
-			if !run.ended.IsZero() {
+func get(c *connect.Conn, name string, asJSON bool) error {
+	if base, isTick := strings.CutSuffix(name, job.TickSuffix); isTick && !asJSON && terminal.Is(os.Stdout) { // people read local times
+		if run, err := state.LastRun(context.Background(), c, base); err == nil && !run.Tick.IsZero() {
+			text := job.ShowTick(run.Tick)
+			if !run.Ended.IsZero() {
 				text += ", finished " + run.String()
 			}
 			_, err = fmt.Println(text)
 			return err
 		}
 	}
-	value, err := c.locks.Get(name)
-	holders := []holder{{Holder: locker.Holder{Value: value}}}
+	value, err := c.Locks.Get(name)
+	holders := []state.Holder{{Holder: locker.Holder{Value: value}}}
 	if errors.As(err, new(locker.LockNotFound)) {
 		free := err
-		if holders, _, err = holdersOf(context.Background(), c.locks, keys.Door(name)); err == nil && len(holders) == 0 {
-			return hint(c, name, free)
+		if holders, _, err = state.HoldersOf(context.Background(), c.Locks, keys.Door(name)); err == nil && len(holders) == 0 {
+			return state.Hint(c, name, free)
 		}
 	}
 	for _, h := range holders {
@@ -57,33 +61,18 @@ func get(c *conn, name string, asJSON bool) error {
 	return err
 }
 
-func printValue(name string, h holder, asJSON bool) error {
+func printValue(name string, h state.Holder, asJSON bool) error {
 	if asJSON {
 		return json.NewEncoder(os.Stdout).Encode(struct {
 			Name  string `json:"name"`
 			Value string `json:"value"`
 			Mode  string `json:"mode,omitempty"`
-		}{name, h.Value, h.mode})
+		}{name, h.Value, h.Role})
 	}
 	value := h.Value
-	if isTerminal(os.Stdout) && strings.ContainsFunc(value, func(r rune) bool { return !strconv.IsPrint(r) }) {
+	if terminal.Is(os.Stdout) && strings.ContainsFunc(value, func(r rune) bool { return !strconv.IsPrint(r) }) {
 		value = strconv.Quote(value)
 	}
 	_, err := fmt.Println(value)
 	return err
-}
-
-// hint adds to the error for a free lock that there is a semaphore of the same name, or locks with
-// similar names.
-func hint(c *conn, name string, free error) error {
-	if slots, err := c.locks.Holders(context.Background(), keys.SlotQueue(name)); err == nil && len(slots) > 0 {
-		return fmt.Errorf("%w; to see the slots of the semaphore: locker list %s", free, word(name))
-	}
-	return fmt.Errorf("%w%s", free, similar(c, name))
-}
-
-// isTerminal reports whether a file is a terminal, or a similar device.
-func isTerminal(file *os.File) bool {
-	info, err := file.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
 }

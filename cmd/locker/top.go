@@ -1,221 +1,27 @@
-//go:build linux || darwin || freebsd || openbsd || dragonfly
-
 package main
 
 import (
-	"context"
-	"os"
-	"os/signal"
-	"sync"
-	"syscall"
-	"time"
+	"strings"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"golang.org/x/sys/unix"
-
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
-	"github.com/PumpkinSeed/locker/internal/syncutil"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/top"
 )
 
-const (
-	frameInterval = time.Second     // between two frames, if no key is pressed
-	leaseInterval = 2 * time.Second // between two reads of the leases on the screen
-
-	// restShare bounds the load of a view with thousands of locks that change all the time. After a
-	// read of all keys, or an update, that took d, the next one begins after restShare*d at the
-	// earliest.
-	restShare = 20
-)
-
-// top shows locks until it is ended.
-func top(settings *connection, prefix string) error {
-	c, err := settings.connect(context.Background(), readTTL)
-	if err != nil {
-		return err
-	}
-	defer c.close()
-	client, stop := c.reader()
-	defer stop()
-	v := newView(prefix)
-	signals := make(chan os.Signal, 16)
-	signal.Notify(signals, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGTSTP, unix.SIGWINCH)
-	defer signal.Stop(signals)
-	s, err := openScreen()
-	if err != nil {
-		return err
-	}
-	defer func() {
-		if s != nil { // otherwise the terminal has gone while this program was suspended
-			s.close()
-		}
-	}()
-
-	changes := syncutil.NewMailbox[cluster.Event]()
-	defer client.Watch(prefix, cluster.WatchOptions{Prefix: true}, changes.Add).Close()
-	opened := changes.Added // later a frame has the changes of a second
-	p := newPoller(c.etcd, client, prefix)
-	defer p.stop()
-	ticks := time.NewTicker(frameInterval)
-	defer ticks.Stop()
-	for {
-		width, height := s.size()
-		if err := s.write(v.frame(width, height, time.Now())); err != nil {
-			return err
-		}
-		var err error
-		select {
-		case <-opened:
-			opened = nil
-			err = p.poll(v, changes.Take())
-		case <-ticks.C:
-			err = p.poll(v, changes.Take())
-		case a := <-p.answers:
-			err = p.note(v, a)
-		case typed := <-s.typed:
-			if v.press(typed) {
-				return nil
+var topCommand = command{
+	name: "top", synopsis: "[PREFIX]",
+	summary: "show the locks of locker list live, as top shows processes",
+	description: `
+Shows who holds which lock and for how long, the first client that waits, when the holder has
+renewed its lease, and when the job has finished. Locks for which most clients wait come first, then
+those that are held for the longest time. >5m is a time since before locker top began. A holder that
+is silent has died, stands still, or is cut off. The arrows, Page Up and Page Down scroll, and q
+ends.`,
+	setUp: func(in *invocation) func([]string) error {
+		return func(args []string) error {
+			if len(args) > 1 {
+				return exit.Usagef("locker top takes one prefix, after its flags")
 			}
-		case signal := <-signals:
-			switch signal {
-			case unix.SIGWINCH:
-			case unix.SIGINT:
-				return nil
-			case unix.SIGTSTP:
-				s.close()
-				unix.Kill(os.Getpid(), unix.SIGSTOP)
-				s, err = openScreen()
-			default:
-				return bySignal(signal.(syscall.Signal))
-			}
+			return top.Run(in.Settings, strings.Join(args, ""))
 		}
-		if err != nil {
-			return c.explain(err)
-		}
-	}
-}
-
-// A poller reads keys and leases for a view, one thing at a time.
-type poller struct {
-	etcd    *clientv3.Client
-	client  *cluster.Client
-	prefix  string
-	ctx     context.Context
-	end     context.CancelFunc
-	running sync.WaitGroup
-	answers chan answer
-
-	// These fields belong to the goroutine that calls the methods.
-	busy    bool            // an answer will come
-	reading bool            // it has all keys
-	missed  bool            // the watch may have missed a change
-	rest    time.Time       // no read of all keys begins before
-	fresh   time.Time       // no update of the view begins before
-	asked   time.Time       // when the last read of leases began
-	later   []cluster.Event // changes during a read of all keys
-}
-
-// An answer is the result of one read.
-type answer struct {
-	kvs    map[string]*mvccpb.KeyValue // nil if only leases were read
-	leases map[int64]lifetime
-	took   time.Duration
-	err    error
-}
-
-func newPoller(etcd *clientv3.Client, client *cluster.Client, prefix string) *poller {
-	p := &poller{etcd: etcd, client: client, prefix: prefix, answers: make(chan answer, 1)}
-	p.ctx, p.end = context.WithCancel(context.Background())
-	return p
-}
-
-func (p *poller) stop() {
-	p.end()
-	p.running.Wait()
-}
-
-// poll stores changes that the watch has reported, and begins the next read if it is time for one.
-func (p *poller) poll(v *view, changes []cluster.Event) error {
-	now := time.Now()
-	for _, e := range changes {
-		switch {
-		case e.Err != nil:
-			return e.Err
-		case e.KV == nil:
-			p.missed = true
-		case p.reading:
-			p.later = append(p.later, e)
-		case v.keys.kvs != nil:
-			v.apply(e, now)
-		}
-	}
-	if v.changed && now.After(p.fresh) {
-		v.update()
-		p.fresh = time.Now().Add(restShare * time.Since(now))
-	}
-	switch {
-	case p.busy:
-	case p.missed && now.After(p.rest):
-		p.missed, p.reading = false, true
-		p.start(p.readKeys)
-	case now.Sub(p.asked) >= leaseInterval:
-		p.asked = now
-		var held []holder
-		for _, r := range v.visible() {
-			held = append(held, r.holder)
-		}
-		p.start(func() answer { return p.readLeases(held) })
-	}
-	return nil
-}
-
-func (p *poller) start(read func() answer) {
-	p.busy = true
-	p.running.Go(func() {
-		began := time.Now()
-		a := read()
-		a.took = time.Since(began)
-		p.answers <- a
-	})
-}
-
-// note stores an answer in the view. Its error says that the view has nothing to show.
-func (p *poller) note(v *view, a answer) error {
-	now := time.Now()
-	if p.reading && a.err != nil {
-		if v.keys.kvs == nil {
-			return a.err
-		}
-		p.missed = true
-	}
-	p.busy, p.reading = false, false
-	v.answered(a.err, now)
-	if a.kvs != nil {
-		v.read(a.kvs, now)
-		p.rest = now.Add(restShare * a.took)
-	} else if a.err == nil {
-		v.leases = a.leases
-	}
-	for _, e := range p.later {
-		v.apply(e, now)
-	}
-	p.later = nil
-	if a.kvs != nil {
-		v.update()
-	}
-	return nil
-}
-
-func (p *poller) readKeys() answer {
-	k := keyspace{prefix: p.prefix}
-	err := k.read(p.ctx, p.client)
-	return answer{kvs: k.kvs, err: err}
-}
-
-// readLeases reads the leases of holders. It also finds out whether etcd answers: the reads of the
-// leases alone may have reached a silent member.
-func (p *poller) readLeases(held []holder) (a answer) {
-	a.leases = lifetimesOf(p.ctx, p.etcd, held)
-	_, _, a.err = p.client.Read(p.client.Within(p.ctx), p.prefix+"\x00")
-	return a
+	},
 }

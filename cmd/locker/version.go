@@ -3,6 +3,8 @@ package main
 import (
 	"fmt"
 	"runtime/debug"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
 var versionCommand = command{
@@ -12,7 +14,7 @@ Prints the versions of the module and of Go.`,
 	setUp: func(*invocation) func([]string) error {
 		return func(args []string) error {
 			if len(args) > 0 {
-				return usage("locker version takes no arguments")
+				return exit.Usagef("locker version takes no arguments")
 			}
 			info, _ := debug.ReadBuildInfo() // each program that is built in a module has it
 			_, err := fmt.Println("locker", info.Main.Version, info.GoVersion)

@@ -1,0 +1,117 @@
+package connect
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"log/slog"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+)
+
+// ReadTTL is the TTL for commands that take no lock.
+const ReadTTL = 0
+
+// A Conn is an open connection to etcd.
+type Conn struct {
+	*Settings
+	Etcd  *clientv3.Client
+	Locks locker.Client
+}
+
+// Connect opens a connection that lasts until ctx is done. The caller must close it before that.
+func (c *Settings) Connect(ctx context.Context, ttl time.Duration, more ...grpc.DialOption) (*Conn, error) {
+	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
+	config := locker.Config(endpoints, time.Duration(c.DialTimeout))
+	config.DialOptions = append(config.DialOptions, more...)
+	config.Context, config.Username, config.Password = ctx, c.user, c.password
+	if name, password, ok := strings.Cut(c.user, ":"); ok && c.password == "" {
+		config.Username, config.Password = name, password
+	}
+	if config.Username != "" && config.Password == "" {
+		return nil, exit.Usagef("user %q needs a password: --user NAME:PASSWORD, or ETCDCTL_PASSWORD", config.Username)
+	}
+	isHTTPS := func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") }
+	if !c.insecure || c.cacert != "" || c.cert != "" || slices.ContainsFunc(endpoints, isHTTPS) {
+		config.TLS = &tls.Config{InsecureSkipVerify: c.skipVerify}
+	}
+	if err := locker.UseCertificates(&config, c.cacert, c.cert, c.key); err != nil {
+		return nil, exit.Usagef("%v", err)
+	}
+	etcd, err := clientv3.New(config)
+	if err == nil {
+		var locks locker.Client
+		if locks, err = locker.NewFromClient(ctx, etcd, int64(ttl.Seconds()), c.options()...); err == nil {
+			return &Conn{c, etcd, locks}, nil
+		}
+		err = cmp.Or(errors.Unwrap(err), err) // explain names the endpoints
+		etcd.Close()
+	}
+	return nil, c.Explain(err)
+}
+
+// options returns the options of the client. With LOCKER_DEBUG=1 it logs to standard error, because
+// standard output belongs to the command.
+func (c *Settings) options() []locker.Option {
+	options := []locker.Option{locker.WithTimeout(time.Duration(c.Timeout))}
+	if os.Getenv("LOCKER_DEBUG") == "1" {
+		options = append(options, locker.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))))
+	}
+	return options
+}
+
+// Close releases all locks, and closes the connection.
+func (c *Conn) Close() error {
+	return errors.Join(c.Locks.Close(), c.Etcd.Close())
+}
+
+// Reader returns a client that reads and watches keys even if a member is silent. The caller must
+// call stop.
+func (c *Conn) Reader() (client *cluster.Client, stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	client = cluster.New(c.Etcd, cluster.Config{Timeout: time.Duration(c.Timeout), Log: slog.New(slog.DiscardHandler), Open: ctx, Live: ctx}, func() bool { return true })
+	return client, func() {
+		cancel()
+		client.Wait()
+	}
+}
+
+// Explain says what to do about a cluster that does not answer.
+func (c *Settings) Explain(err error) error {
+	status := exit.StatusOf(err)
+	if status != exit.Unreachable && !(status == exit.Other && errors.Is(err, context.DeadlineExceeded)) {
+		return err
+	}
+	endpoints := cmp.Or(string(c.endpoints), defaultEndpoints)
+	if c.file != "" {
+		endpoints += ", which " + c.file + " names"
+	}
+	text := "etcd does not answer at " + endpoints
+	if last := cluster.LastAttempt(err); last != nil {
+		text += ": " + last.Error()
+		if strings.Contains(text, "http2: frame too large") || strings.Contains(text, "missing selected ALPN") {
+			text = "a web server answers at " + endpoints + ", and no etcd; check the port"
+		}
+	} else if c.endpoints != "" {
+		text += "; check the network, and whether most members are up"
+		if c.user != "" {
+			text += "; if many users log in at once, etcd needs more time than --dial-timeout " + c.DialTimeout.String()
+		}
+	}
+	if c.endpoints == "" {
+		text = "no endpoints were given, and " + text + "\n" +
+			"Give those of a cluster with --endpoints, in ETCDCTL_ENDPOINTS or in " + configFile + ". To try locker, start an etcd in a clone of its repository:\n" +
+			"  go run -C tests go.etcd.io/etcd/server/v3"
+	}
+	return exit.Failure{Status: exit.Unreachable, Text: text}
+}

@@ -1,0 +1,34 @@
+package connect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+)
+
+// Without endpoints the command tries the default address. If etcd does not answer there, the error
+// says how to start one.
+func TestExplain_NoEndpoints(t *testing.T) {
+	silence := fmt.Errorf("connect: %w", context.DeadlineExceeded)
+	err := new(Settings).Explain(silence)
+	require.Equal(t, exit.Unreachable, exit.StatusOf(err))
+	require.ErrorContains(t, err, defaultEndpoints)
+	require.ErrorContains(t, err, "go run -C tests")
+
+	err = (&Settings{endpoints: "etcd.invalid:2379"}).Explain(silence)
+	require.Equal(t, exit.Unreachable, exit.StatusOf(err))
+	require.ErrorContains(t, err, "does not answer at etcd.invalid:2379")
+	require.ErrorContains(t, err, "whether most members are up")
+	require.NotContains(t, err.Error(), "go run -C tests")
+
+	refused := cluster.After(locker.ErrNoAnswer, errors.New("certificate required"))
+	err = (&Settings{endpoints: "a:1,b:2"}).Explain(fmt.Errorf("wait for lock: %w", refused))
+	require.EqualError(t, err, "etcd does not answer at a:1,b:2: certificate required")
+}

@@ -1,0 +1,135 @@
+// Package connect reads the connection settings from flags, the environment and the configuration
+// file, and connects to etcd.
+package connect
+
+import (
+	"flag"
+	"fmt"
+	"net"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+)
+
+// Settings has the settings for the connection to etcd. Their flags and variables are those of
+// etcdctl.
+type Settings struct {
+	endpoints                         endpoints
+	cacert, cert, key, user, password string
+	insecure, skipVerify              bool
+	DialTimeout, Timeout              cli.Duration
+
+	given map[string]bool // the flags that have a value from the command line, a variable or the file
+	file  string          // names the endpoints; "" if a flag or a variable does, or none
+}
+
+const defaultEndpoints = "127.0.0.1:2379"
+
+// endpoints is a flag with the addresses of members, separated by commas.
+type endpoints string
+
+func (e *endpoints) String() string { return string(*e) }
+
+func (e *endpoints) Set(text string) error {
+	all := strings.Split(strings.TrimSuffix(strings.TrimSpace(text), ","), ",") // etcdctl ignores a comma at the end
+	for i := range all {
+		all[i] = strings.TrimSpace(all[i])
+		if err := checkEndpoint(all[i]); err != nil {
+			return err
+		}
+	}
+	*e = endpoints(strings.Join(all, ","))
+	return nil
+}
+
+func checkEndpoint(endpoint string) error {
+	scheme, address, hasScheme := strings.Cut(endpoint, "://")
+	switch {
+	case scheme == "unix", scheme == "unixs", strings.HasPrefix(endpoint, "unix:"), strings.HasPrefix(endpoint, "unixs:"):
+		return nil
+	case !hasScheme:
+		address = endpoint
+	case scheme != "http" && scheme != "https":
+		return fmt.Errorf("%q has an unknown scheme", endpoint)
+	}
+	address, _, _ = strings.Cut(address, "/")
+	_, port, err := net.SplitHostPort(address)
+	if err == nil {
+		_, err = net.LookupPort("tcp", port)
+	}
+	if err != nil || port == "" {
+		return fmt.Errorf("%q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
+	}
+	return nil
+}
+
+// Flags returns flags that set c. Their defaults are its present values.
+func (c *Settings) Flags() *flag.FlagSet {
+	if c.given == nil {
+		*c = Settings{insecure: true, DialTimeout: cli.Duration(2 * time.Second), Timeout: cli.Duration(5 * time.Second), given: map[string]bool{}}
+	}
+	f := cli.NewFlagSet()
+	f.Var(&c.endpoints, "endpoints", "`addresses` of members, separated by commas (default "+defaultEndpoints+")")
+	f.StringVar(&c.cacert, "cacert", c.cacert, "`file` with the authorities that sign the servers' certificates")
+	f.StringVar(&c.cert, "cert", c.cert, "`file` with the client's certificate")
+	f.StringVar(&c.key, "key", c.key, "`file` with its key")
+	f.StringVar(&c.user, "user", c.user, "`name[:password]` of an etcd user")
+	f.StringVar(&c.password, "password", c.password, "`password` of the user; then the name may contain a colon")
+	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "no TLS if there is no certificate and no address begins with https")
+	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "do not check the servers' certificates")
+	f.Var(&c.DialTimeout, "dial-timeout", "`time` for the dialling of a member")
+	f.Var(&c.Timeout, "command-timeout", "`time` for each request")
+	f.VisitAll(func(f *flag.Flag) { f.Value = noted{f.Value, func() { c.given[f.Name] = true }} })
+	return f
+}
+
+// A noted value calls a function when it is set.
+type noted struct {
+	flag.Value
+	note func()
+}
+
+func (n noted) Set(text string) error {
+	n.note()
+	return n.Value.Set(text)
+}
+
+func (n noted) IsBoolFlag() bool {
+	b, ok := n.Value.(interface{ IsBoolFlag() bool })
+	return ok && b.IsBoolFlag()
+}
+
+// Complete sets the flags that the command line leaves out, from the variables of etcdctl. If no
+// endpoints were given, it also sets them from the file. Otherwise the file does not count: it may
+// belong to another cluster, which must not get the password.
+func (c *Settings) Complete() error {
+	if err := c.setFrom(os.Getenv, ""); err != nil || c.given["endpoints"] {
+		return err
+	}
+	file, err := readConfig()
+	if err != nil {
+		return err
+	}
+	if c.given["user"] { // the password in the file is another user's
+		delete(file.variables, "ETCDCTL_PASSWORD")
+	}
+	if err = c.setFrom(func(name string) string { return file.variables[name] }, file.path+": "); c.given["endpoints"] {
+		c.file = file.path
+	}
+	return err
+}
+
+func (c *Settings) setFrom(variable func(name string) string, source string) (err error) {
+	c.Flags().VisitAll(func(f *flag.Flag) {
+		name := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+		if value := variable(name); value != "" && !c.given[f.Name] && err == nil {
+			if e := f.Value.Set(value); e != nil {
+				err = exit.Usagef("%s%s=%q: %v", source, name, value, e)
+			}
+		}
+	})
+	return err
+}

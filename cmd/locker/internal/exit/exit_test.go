@@ -1,0 +1,19 @@
+package exit
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+// If etcd refuses a user, the error says what is missing.
+func TestReport_Refused(t *testing.T) {
+	for advice, refusal := range map[string]error{"ETCDCTL_USER": rpctypes.ErrUserEmpty, "lists the rights": rpctypes.ErrPermissionDenied} {
+		var printed strings.Builder
+		require.Equal(t, NoPermission, Report(fmt.Errorf("lock a: %w", refusal), &printed))
+		require.Contains(t, printed.String(), advice)
+	}
+}

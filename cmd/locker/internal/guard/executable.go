@@ -1,0 +1,95 @@
+//go:build linux || darwin || freebsd || openbsd || dragonfly
+
+package guard
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"os/exec"
+	"strings"
+	"syscall"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+)
+
+// Executable returns the file of a command. Its error says why the command cannot be executed, as
+// far as that can be known before.
+func Executable(command string) (path string, err error) {
+	if path, err = lookPath(command); err != nil {
+		if strings.ContainsAny(command, " |&;<>$*") {
+			err = fmt.Errorf("%w; a command line for a shell comes after sh -c", err)
+		}
+		return "", err
+	}
+	line, isScript := bytes.CutPrefix(firstLine(path), []byte("#!"))
+	if fields := strings.FieldsFunc(string(line), func(r rune) bool { return r == ' ' || r == '\t' }); isScript && len(fields) > 0 {
+		interpreter := fields[0]
+		if _, err := lookPath(interpreter); err != nil {
+			if strings.HasSuffix(interpreter, "\r") {
+				err = fmt.Errorf("the line ends of the script are those of Windows: %w", fs.ErrNotExist)
+			}
+			return "", fmt.Errorf("%s needs an interpreter: %s: %w", path, show.Text(interpreter), err)
+		}
+	}
+	return path, nil
+}
+
+// lookPath finds a command as execvp does, and so flock, env and nohup: also in the working
+// directory if PATH says so, and in the usual folders if there is no PATH.
+func lookPath(command string) (path string, err error) {
+	if _, ok := os.LookupEnv("PATH"); !ok {
+		os.Setenv("PATH", "/bin:/usr/bin")
+		defer os.Unsetenv("PATH")
+	}
+	if path, err = exec.LookPath(command); errors.Is(err, exec.ErrDot) {
+		err = nil
+	}
+	return path, err
+}
+
+// isText reports whether a file may be a script. As in a shell, a script has no zero byte in its
+// first line.
+func isText(path string) bool { return !bytes.Contains(firstLine(path), []byte{0}) }
+
+// firstLine returns up to 256 bytes, the limit of Linux for the line with the interpreter. It
+// returns nothing if the file is not readable.
+func firstLine(path string) []byte {
+	file, err := os.Open(path)
+	if err != nil {
+		return nil
+	}
+	defer file.Close()
+	head, _ := io.ReadAll(io.LimitReader(file, 256))
+	line, _, _ := bytes.Cut(head, []byte("\n"))
+	return line
+}
+
+// execute starts a command with the function start. A script without #! runs in a shell, as execvp
+// does it, and so flock, env and nohup.
+func execute(argv []string, start func(path string, argv []string) error) error {
+	path, err := Executable(argv[0])
+	if err != nil {
+		return NotRun(err)
+	}
+	err = start(path, argv)
+	if errors.Is(err, syscall.ENOEXEC) && isText(path) {
+		err = start("/bin/sh", append([]string{"/bin/sh", path}, argv[1:]...))
+	}
+	if err != nil {
+		return NotRun(&os.PathError{Op: "run", Path: path, Err: err})
+	}
+	return nil
+}
+
+// NotRun is the failure of a command that cannot be started, with the exit status of a shell.
+func NotRun(err error) error {
+	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
+		return exit.Failure{Status: exit.NoCommand, Text: err.Error()}
+	}
+	return exit.Failure{Status: exit.NotRun, Text: err.Error()}
+}

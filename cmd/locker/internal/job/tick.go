@@ -1,0 +1,74 @@
+// Package job computes the ticks of `locker run -every` and -once, and describes finished runs. It
+// sends no requests.
+package job
+
+import (
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+)
+
+// MaxAhead is how far a tick may be ahead of the clock. A later one shows that a clock is wrong.
+const MaxAhead = time.Hour
+
+func FormatTick(tick time.Time) string { return tick.UTC().Format(time.RFC3339Nano) }
+
+// A number is stored as that many nanoseconds after the beginning of 1970. So the key always has
+// the format of Client.Once. No job has a date in that year.
+const maxNumber = 9_999_999_999_999_999 // 116 days
+
+var EndOfNumbers = time.Date(1971, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// IsNumber reports whether a tick is a number. Numbers and times are not compared: a job may change
+// from one to the other. The ticks of a job with dates are later than all numbers.
+func IsNumber(tick time.Time) bool { return !tick.Before(time.Unix(0, 0)) && tick.Before(EndOfNumbers) }
+
+// ShowTick returns a tick for a message: a number as it was given, and a time in the local zone.
+func ShowTick(tick time.Time) string {
+	if IsNumber(tick) {
+		return strconv.FormatInt(tick.UnixNano(), 10)
+	}
+	return tick.Local().Format(time.RFC3339)
+}
+
+// TickOf returns the beginning of the interval with now. The first interval of a day or a week
+// begins at midnight, or the time from later. Intervals of more than an hour follow the
+// local clock. So a daily job has one tick for each day of the calendar, even if summer time begins
+// or ends. Shorter intervals follow UTC, because the local clock shows an hour twice.
+func TickOf(now time.Time, every, from time.Duration) time.Time {
+	if every <= time.Hour {
+		return now.Add(-from).Truncate(every).Add(from)
+	}
+	_, offset := now.Zone()
+	t := now.UTC().Add(time.Duration(offset)*time.Second - from).Truncate(every).Add(from)
+	return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())
+}
+
+// ClockError says that a tick is before the end of the numbers.
+func ClockError(tick time.Time) error {
+	return fmt.Errorf("%s is before 1971; check the clock of this host", tick.Format(time.DateOnly))
+}
+
+// ParseTick reads a number, a time with its zone, or a date. A date stands for its beginning on the
+// local clock.
+func ParseTick(text string) (tick time.Time, err error) {
+	if number, err := strconv.ParseUint(text, 10, 64); err == nil || errors.Is(err, strconv.ErrRange) {
+		if number > maxNumber {
+			return tick, fmt.Errorf("the number %s has more than 16 digits", text)
+		}
+		return time.Unix(0, int64(number)), nil
+	}
+	for _, layout := range []string{time.RFC3339, "2006-01-02T15:04Z07:00", time.DateOnly} {
+		switch tick, err = time.ParseInLocation(layout, text, time.Local); {
+		case err != nil:
+			continue
+		case tick.Before(EndOfNumbers):
+			return tick, ClockError(tick)
+		case layout == time.DateOnly:
+			return tick, ErrZone
+		}
+		return tick, nil
+	}
+	return tick, fmt.Errorf("%q is neither a date like 2006-01-02 nor a time like 2006-01-02T15:04:05+01:00 nor a number", text)
+}

@@ -1,0 +1,37 @@
+package proc
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+const asNamed = "LOCKER_TEST_PROCESS" // in the environment makes the test below print the name of its process
+
+// A container with the name of its host does not name another process of the host.
+func TestProcessName(t *testing.T) {
+	if os.Getenv(asNamed) != "" {
+		fmt.Printf("named %s\n", Name(os.Getpid()))
+		return
+	}
+	host, err := os.Hostname()
+	require.NoError(t, err)
+	if link, _ := os.Readlink("/proc/self/ns/pid"); link != hostPIDs {
+		t.Skip("this is a container")
+	}
+	require.Equal(t, fmt.Sprintf("%s:%d", host, os.Getpid()), Name(os.Getpid()))
+	for flags, want := range map[string]string{"": host + `/\d+:1`, "--uts --net": host + ":1"} {
+		args := append(strings.Fields("--user --map-root-user --pid --fork --mount-proc "+flags), os.Args[0], "-test.run=^TestProcessName$")
+		cmd := exec.Command("unshare", args...)
+		cmd.Env = append(os.Environ(), asNamed+"=1")
+		out, err := cmd.CombinedOutput()
+		if err != nil && !strings.Contains(string(out), "named ") {
+			t.Skipf("this system allows no containers: %v: %s", err, out)
+		}
+		require.Regexp(t, "(?m)^named "+want+"$", string(out))
+	}
+}

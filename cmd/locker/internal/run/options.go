@@ -1,0 +1,195 @@
+// Package run implements `locker run`: it acquires locks, runs a command under a guard process, and
+// releases the locks.
+package run
+
+import (
+	"errors"
+	"flag"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
+)
+
+// Options are the flags of run.
+type Options struct {
+	wait, ttl, grace  cli.Duration
+	every, from       cli.Duration
+	try, verbose      bool
+	waitSet, ttlSet   bool // the flags were given; wait is 0 otherwise
+	leave             bool // what the command leaves behind goes on
+	shared, exclusive bool // a reader or a writer of a readers/writer lock
+	slots             int  // of the semaphore; 0 for locks
+	busy              int  // the exit status if a lock is taken
+	quiet             bool // and nothing is printed then
+	tick              time.Time
+	value             string
+
+	names, argv []string
+}
+
+// NewOptions defines the flags of run, and returns the options that they set.
+func NewOptions(flags *flag.FlagSet) *Options {
+	o := &Options{busy: exit.Denied}
+	flags.BoolVar(&o.shared, "s", false, "be a reader: share NAME with the other readers; also -shared")
+	flags.BoolVar(&o.shared, "shared", false, "")
+	flags.BoolVar(&o.exclusive, "x", false, "be a writer: exclude all readers and other writers of NAME; also -e, -exclusive")
+	flags.BoolVar(&o.exclusive, "e", false, "")
+	flags.BoolVar(&o.exclusive, "exclusive", false, "")
+	flags.Func("n", "hold one of this number of `slots` of a semaphore, instead of a lock", o.setSlots)
+	flags.Func("wait", "give up after this `time`; 0 is the same as -try", o.setWait)
+	flags.BoolVar(&o.try, "try", false, "do not wait for the lock")
+	flags.Func("busy-status", "exit with this `status` if the lock is taken, and print nothing", o.setBusy)
+	flags.BoolVar(&o.verbose, "verbose", false, "say what is waited for, as on a terminal")
+	flags.BoolVar(&o.leave, "leave-running", false, "spare the processes that COMMAND leaves in the background")
+	flags.Func("once", "run COMMAND once for this `tick`: a date, a time, or a number that grows", o.setTick)
+	flags.Var(&o.every, "every", "run COMMAND once in each interval of this `time`; 24h is a day on the calendar, 0 means each time")
+	flags.Var(&o.from, "from", "begin the intervals of -every this `time` later, such as 12h for days from noon to noon")
+	flags.StringVar(&o.value, "value", "", "`text` that others see as the holder (default HOST:PID)")
+	flags.Func("ttl", "`time` for which the lock outlives a host that has died (default 15s, or 1m with -once or -every)", o.setTTL)
+	flags.Var(&o.grace, "grace", "`time` between SIGTERM and SIGKILL if the lock is about to be lost (default a third of -ttl)")
+	return o
+}
+
+func (o *Options) setSlots(text string) (err error) {
+	if o.slots, err = strconv.Atoi(text); err != nil || o.slots < 1 {
+		return errors.New("a semaphore has at least one slot; to give up at once if a lock is taken, use -try")
+	}
+	return nil
+}
+
+func (o *Options) setWait(text string) error {
+	o.waitSet = true
+	return o.wait.Set(text)
+}
+
+func (o *Options) setTTL(text string) error {
+	o.ttlSet = true
+	return o.ttl.Set(text)
+}
+
+func (o *Options) setBusy(text string) (err error) {
+	status, err := strconv.ParseUint(text, 10, 8)
+	if err != nil {
+		return errors.New("an exit status is a number from 0 to 255")
+	}
+	o.busy, o.quiet = int(status), true
+	return nil
+}
+
+func (o *Options) setTick(text string) (err error) {
+	o.tick, err = job.ParseTick(text)
+	return err
+}
+
+// talks reports whether a run says what it waits for, and why it does nothing.
+func (o *Options) talks() bool { return o.verbose || terminal.Is(os.Stderr) }
+
+// denied is the failure of a run whose lock is taken.
+func (o *Options) denied(text string) error {
+	if o.quiet {
+		text = ""
+	}
+	return exit.Failure{Status: o.busy, Text: text}
+}
+
+// split divides the arguments after the flags into names and the command.
+func (o *Options) split(args []string) error {
+	if len(args) > 3 && args[0] == "--" && args[2] == "--" { // more names here may be a command whose lock is an unset variable
+		o.names, o.argv = args[1:2], args[3:]
+		return nil
+	}
+	names, argv := args, []string(nil)
+	if end := slices.Index(args, "--"); end >= 0 {
+		names, argv = args[:end], args[end+1:]
+	}
+	if len(names) == 0 || len(argv) == 0 {
+		return exit.Usagef("run takes the names of locks, then --, then a command; see locker run -h")
+	}
+	for _, name := range names {
+		if strings.HasPrefix(name, "-") {
+			return exit.Usagef("flags come before the names of locks: %s", name)
+		}
+	}
+	o.names, o.argv = names, argv
+	return nil
+}
+
+// complete checks the flags and the arguments, and fills in what was not given.
+func (o *Options) complete(args []string, defaultValue string) error {
+	if err := o.split(args); err != nil {
+		return err
+	}
+	if o.value == "" {
+		o.value = defaultValue
+	}
+	if !o.ttlSet {
+		o.ttl = cli.Duration(15 * time.Second)
+		if o.every > 0 || !o.tick.IsZero() { // after a loss, another host repeats the job
+			o.ttl = cli.Duration(time.Minute)
+		}
+	}
+	if o.grace == 0 {
+		o.grace = o.ttl / 3
+	}
+	o.try = o.try || o.waitSet && o.wait == 0 // as flock -w 0
+	switch {
+	case slices.Contains(o.names, ""):
+		return exit.Usagef("the name of a lock is empty")
+	case len(slices.Compact(slices.Sorted(slices.Values(o.names)))) < len(o.names):
+		return exit.Usagef("a name is given twice")
+	case o.shared && o.exclusive:
+		return exit.Usagef("-s and -x contradict each other")
+	case o.slots > 0 && (o.shared || o.exclusive):
+		return exit.Usagef("-n is for a semaphore, and cannot be combined with -s or -x")
+	case o.shared && (o.every != 0 || !o.tick.IsZero()):
+		return exit.Usagef("-s cannot be combined with -once or -every, because several readers may run at a time")
+	case o.slots > 0 && len(o.names) > 1:
+		return exit.Usagef("-n takes one name: the name of the semaphore")
+	case o.slots > 0 && (o.every != 0 || !o.tick.IsZero()):
+		return exit.Usagef("-n cannot be combined with -once or -every")
+	case o.try && o.wait != 0:
+		return exit.Usagef("-try and -wait contradict each other")
+	case o.wait < 0:
+		return exit.Usagef("-wait %v is less than nothing", o.wait)
+	case o.every < 0:
+		return exit.Usagef("-every %v is less than 0", o.every)
+	case o.from < 0 || o.from > 0 && o.from >= o.every:
+		return exit.Usagef("-from must be less than -every")
+	case o.ttl < cli.Duration(2*time.Second) || o.ttl%cli.Duration(time.Second) != 0:
+		return exit.Usagef("-ttl %v is not a number of whole seconds of at least 2", o.ttl)
+	case o.grace < 0:
+		return exit.Usagef("-grace %v is less than nothing", o.grace)
+	case o.grace > o.ttl*2/5: // what is left must be enough for a renewal, and for another try
+		most := o.ttl * 2 / 5
+		return exit.Usagef("-grace %v must be at most 2/5 of -ttl %v, which is %v", o.grace, o.ttl, most)
+	}
+	return o.completeTick()
+}
+
+func (o *Options) completeTick() error {
+	switch {
+	case o.every > 0 && !o.tick.IsZero():
+		return exit.Usagef("-every and -once contradict each other")
+	case o.every > cli.Duration(time.Hour) && job.ErrZone != nil:
+		return exit.Usagef("%v", job.ErrZone)
+	case o.every > 0:
+		if o.tick = job.TickOf(time.Now(), time.Duration(o.every), time.Duration(o.from)); o.tick.Before(job.EndOfNumbers) {
+			return job.ClockError(o.tick)
+		}
+	case o.tick.IsZero():
+		return nil
+	case time.Until(o.tick) > job.MaxAhead:
+		return exit.Usagef("the tick %s is more than an hour ahead of the clock of this host", job.ShowTick(o.tick))
+	}
+	if len(o.names) > 1 {
+		return exit.Usagef("-once and -every take one lock, which has the name of the job")
+	}
+	return nil
+}

@@ -1,0 +1,10 @@
+//go:build !(linux || darwin || freebsd || openbsd || dragonfly)
+
+package run
+
+import (
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/guard"
+)
+
+func Run(*connect.Settings, Options, []string) error { return guard.ErrUnsupported }

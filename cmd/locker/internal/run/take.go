@@ -1,0 +1,277 @@
+package run
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/internal/several"
+)
+
+// take connects to etcd and takes all locks. On an error nothing is held. An outage of etcd during
+// the wait is no error. With -wait that is also true of the connection.
+func take(ctx context.Context, settings *connect.Settings, o Options) (*held, error) {
+	waiting := ctx
+	if o.wait > 0 {
+		var cancel context.CancelFunc
+		waiting, cancel = context.WithTimeout(ctx, time.Duration(o.wait))
+		defer cancel()
+	}
+	say := announcer{silent: !o.talks(), leases: map[int64]bool{}}
+	patient := o.wait > 0
+	for again := false; ; again = true {
+		h, connected, err := takeAll(waiting, settings, o, &say)
+		patient = patient || connected && !o.try
+		if err == nil || !patient || waiting.Err() != nil || !heals(err) {
+			return h, err
+		}
+		if !again && !say.silent {
+			say.say("trying again: " + strings.TrimPrefix(err.Error(), "locker: "))
+		}
+		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute))) // etcd may be busy with the logins of other runs
+		select {
+		case <-time.After(cluster.MaxBackoff):
+		case <-waiting.Done():
+			return nil, err
+		}
+	}
+}
+
+// heals reports whether the locks may be there for another attempt after an error.
+func heals(err error) bool {
+	switch exit.StatusOf(err) {
+	case exit.Unreachable, exit.Lost:
+		return true
+	case exit.Other:
+		return !errors.As(err, new(exit.Failure)) && cluster.Classify(err).Transient
+	}
+	return false
+}
+
+func takeAll(waiting context.Context, settings *connect.Settings, o Options, say *announcer) (h *held, connected bool, err error) {
+	life, end := context.WithCancel(context.Background()) // of the client: the end of the wait ends it only while it connects
+	stop := context.AfterFunc(waiting, end)
+	c, err := settings.Connect(life, time.Duration(o.ttl), grpc.WithChainUnaryInterceptor(say.note))
+	if !stop() && err == nil { // the wait has ended the client that has just connected
+		err = errors.Join(context.Cause(waiting), c.Close())
+	}
+	if err != nil {
+		end()
+		if waiting.Err() != nil && exit.StatusOf(err) != exit.Unreachable { // err says that the client was closed
+			err = settings.Explain(cluster.After(waiting.Err(), cluster.LastAttempt(err)))
+		}
+		return nil, false, err
+	}
+	h = &held{Conn: c, tokens: make([]int64, len(o.names)), lost: context.Background()}
+	say.conn = c.Etcd.ActiveConnection()
+	t := taking{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
+	if _, err = several.Acquire(len(t.names), &t); err == nil {
+		t.keep(len(t.names))
+		err = context.Cause(t.lost) // of a lock that was lost while the run took the others
+	}
+	if err == nil && !o.tick.IsZero() {
+		h.last, err = h.finished(waiting, o)
+	}
+	if err != nil {
+		h.hurry = waiting.Err() != nil
+		err = errors.Join(err, h.releaseAll())
+		end()
+		return nil, true, err
+	}
+	return h, true, nil
+}
+
+// taking acquires the locks of one run, for several.Acquire.
+type taking struct {
+	*held
+	ctx   context.Context // of the wait
+	o     Options
+	say   *announcer
+	names []string // in the order in which all clients acquire them
+	tried []tried  // what Try has acquired, by its place in names
+}
+
+type tried struct {
+	report locker.Report
+	other  string // see otherKind
+}
+
+// Wait takes one more lock. The wait ends if one of the earlier locks is lost.
+func (t *taking) Wait(i int) error {
+	t.keep(i)
+	name := t.names[i]
+	lock, queue := t.locking(name, t.o)
+	switch byCallers := t.heldByCallers(t.ctx, queue, t.o); {
+	case byCallers && t.o.slots > 0:
+		return t.o.denied(fmt.Sprintf("every slot of %s is held by a `locker run` that has started this one", show.Text(name)))
+	case byCallers:
+		return t.o.denied(fmt.Sprintf("%s is held by the `locker run` that has started this one", show.Text(name)))
+	}
+	waiting, end := context.WithCancel(t.ctx)
+	defer end()
+	defer context.AfterFunc(t.lost, end)()
+	stop := t.say.follow(waiting, t.Locks, name, queue, t.o.slots)
+	r := lock(waiting, t.o.value)
+	stop()
+	var denied locker.LockDenied
+	switch {
+	case t.lost.Err() != nil:
+		return context.Cause(t.lost)
+	case errors.As(r.Err, &denied) && t.o.try:
+		return t.denied(t.ctx, t.o, t.holderText(t.ctx, name, queue, t.o))
+	case errors.As(r.Err, &denied) && t.ctx.Err() != nil: // otherwise etcd does not answer any more
+		return t.denied(t.ctx, t.o, strings.TrimPrefix(denied.Error(), "locker: "))
+	case r.Msg != locker.Success:
+		return t.Explain(r.Err)
+	}
+	t.say.acquired()
+	t.tried[i] = tried{r, t.otherKind(t.ctx, name, t.o)}
+	t.keep(i + 1)
+	return nil
+}
+
+// Try takes a lock that is free.
+func (t *taking) Try(i int) bool {
+	now := t.o
+	now.try = true
+	lock, queue := t.locking(t.names[i], now)
+	if t.heldByCallers(t.ctx, queue, t.o) { // Wait says so
+		return false
+	}
+	r := lock(t.ctx, t.o.value)
+	if r.Msg != locker.Success {
+		return false
+	}
+	t.tried[i] = tried{r, t.otherKind(t.ctx, t.names[i], t.o)}
+	return true
+}
+
+// Release releases a lock that Try has taken. It does not wait for etcd: after a signal, a silent
+// one must not keep this program for longer than releaseAll does.
+func (t *taking) Release(i int) {
+	r := t.tried[i].report // Try may replace it meanwhile
+	go r.Unlock()          // Close ends it, at the latest
+}
+
+// keep notes that the run holds the first n locks.
+func (t *taking) keep(n int) {
+	for i := len(t.reports); i < n; i++ {
+		r, name := t.tried[i].report, t.names[i]
+		t.reports = append(t.reports, r)
+		var cancel context.CancelFunc
+		t.lost, cancel = r.Context(t.lost)
+		t.forget = append(t.forget, cancel)
+		t.tokens[slices.Index(t.o.names, name)] = r.Token
+		if other := t.tried[i].other; other != "" {
+			t.say.say(fmt.Sprintf("%s is also held by %s; for the two to exclude each other, readers need -s and writers -x", show.Text(name), other))
+		}
+	}
+}
+
+// denied is the failure of a run whose lock another client holds. Even with -busy-status it has a
+// text if that client may hang, because it keeps all hosts from the job.
+func (h *held) denied(ctx context.Context, o Options, text string) error {
+	if hangs := h.overdue(ctx, o); hangs != "" {
+		return exit.Failure{Status: o.busy, Text: text + hangs}
+	}
+	return o.denied(text)
+}
+
+// otherKind returns a client that holds the lock of a name while this run is a reader or a writer
+// of that name, or the other way round. It costs one read. A run does not wait for such a client,
+// whereas flock has one kind of lock only.
+func (h *held) otherKind(ctx context.Context, name string, o Options) string {
+	switch {
+	case o.slots > 0:
+	case o.shared || o.exclusive:
+		lock := locker.Holder{Name: name}
+		if err := state.AddKey(ctx, h.Conn, &lock); err == nil && lock.Token != 0 {
+			return show.Text(lock.Value)
+		}
+	default:
+		if holders, _, _ := state.HoldersOf(ctx, h.Locks, keys.Door(name)); len(holders) > 0 {
+			return holders[0].String()
+		}
+	}
+	return ""
+}
+
+// locking returns the function that acquires what the flags of a run mean by a name, and the name
+// under which clients wait for that, as in locker.Holder.
+func (h *held) locking(name string, o Options) (lock func(ctx context.Context, value string) locker.Report, queue string) {
+	locks := h.Locks
+	if o.try {
+		locks = locks.WaitAtMost(0)
+	}
+	switch {
+	case o.slots > 0:
+		return locks.Semaphore(name, o.slots).LockWait, keys.SlotQueue(name)
+	case o.shared:
+		return locks.ReadLock(name).LockWait, keys.Door(name)
+	case o.exclusive:
+		return locks.WriteLock(name).LockWait, keys.Door(name)
+	}
+	return func(ctx context.Context, value string) locker.Report { return locks.LockWait(ctx, name, value, nil) }, name
+}
+
+// holderText says who holds a lock that was not free, or that no slot was free.
+func (h *held) holderText(ctx context.Context, name, queue string, o Options) string {
+	if o.slots > 0 {
+		return fmt.Sprintf("none of the %d slots of %s is available", o.slots, show.Text(name))
+	}
+	if queue == name {
+		if value, err := h.Locks.Get(name); err == nil { // a user may have the rights for this, and not for holdersOf
+			return fmt.Sprintf("%s is held by %s", show.Text(name), show.Text(value))
+		}
+	}
+	holders, _, _ := state.HoldersOf(ctx, h.Locks, queue)
+	switch {
+	case len(holders) == 0:
+		return fmt.Sprintf("%s is held by another client", show.Text(name))
+	case o.shared && holders[0].Role == state.Reading:
+		return fmt.Sprintf("%s is held by %s, and a writer waits for it", show.Text(name), holders[0])
+	}
+	return fmt.Sprintf("%s is held by %s", show.Text(name), holders[0])
+}
+
+// heldByCallers reports whether this run would wait for a `locker run` that has started it. These
+// hold the lock, all slots of the semaphore, or the readers/writer lock. Even a reader must not
+// wait while its caller reads, because it may wait for a writer that waits for the caller.
+func (h *held) heldByCallers(ctx context.Context, queue string, o Options) bool {
+	callers := map[string]bool{}
+	for _, entry := range append(strings.Fields(os.Getenv(heldVariable)), proc.AncestorsEnv(heldVariable)...) {
+		_, escaped, _ := strings.Cut(entry, ":")
+		if key, err := url.QueryUnescape(escaped); err == nil && keys.WaitOf(key) == queue {
+			callers[entry] = true
+		}
+	}
+	if len(callers) == 0 {
+		return false
+	}
+	holders, _, _ := state.HoldersOf(ctx, h.Locks, queue)
+	wanted := max(1, o.slots)
+	own := 0
+	for _, caller := range holders {
+		beside := o.shared && o.try && caller.Role == state.Reading
+		if callers[heldEntry(caller.Token, caller.Name)] && caller.Slot < wanted && !beside {
+			own++
+		}
+	}
+	return own >= wanted
+}

@@ -1,0 +1,37 @@
+// Package shelltest helps tests compare quoting with what a real shell does.
+package shelltest
+
+import (
+	"math/rand/v2"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// RandomTexts returns texts of characters that mean something to a shell or a terminal.
+func RandomTexts(n int) (texts []string) {
+	random := rand.New(rand.NewPCG(1, 1))
+	alphabet := []string{"a", "B", "7", " ", "\t", "\n", "'", `"`, `\`, "$", "`", "!", "(", ")", ";", "&", "|", "<", ">", "*", "?", "[", "{", "}", "~", "#", "=", "^", "-", "/",
+		"$(echo ran)", "${a}", "\x1b[2J", "\r", "\x7f", "\u009b", "\u202e", "\xff", "é", "漢"}
+	for range n {
+		var text strings.Builder
+		for range 1 + random.IntN(6) {
+			text.WriteString(alphabet[random.IntN(len(alphabet))])
+		}
+		texts = append(texts, text.String())
+	}
+	return texts
+}
+
+// Expand returns what a shell makes of words.
+func Expand(t *testing.T, shell string, words []string) []string {
+	t.Helper()
+	cmd := exec.Command(shell)
+	cmd.Dir, cmd.Env = t.TempDir(), []string{"LC_ALL=C.UTF-8"}
+	cmd.Stdin = strings.NewReader("printf '%s\\0' " + strings.Join(words, " "))
+	out, err := cmd.Output()
+	require.NoError(t, err)
+	return strings.Split(strings.TrimSuffix(string(out), "\x00"), "\x00")
+}
