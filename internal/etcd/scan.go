@@ -1,0 +1,182 @@
+package etcd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/watch"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A Need tells [Client.Scan] whether to fetch a key.
+type Need int
+
+const (
+	Skip     Need = iota
+	IfLeased      // only if the key is attached to a lease
+	Always
+)
+
+func (n Need) wants(leased bool) bool { return n == Always || n == IfLeased && leased }
+
+// Page sizes, in keys. For each page, etcd counts all the keys that follow, so pages grow fourfold.
+// The cap bounds the memory of the member, which loads the values even for a keys-only read.
+const (
+	firstPage = 200
+	maxPage   = 10_000
+)
+
+// readLanes is how many transactions one call of readRanges has in flight.
+const readLanes = 4
+
+// Scan returns the keys with a prefix that need selects, in order. It lists the keys without their
+// values first, so it transfers no other values. The result is not a snapshot. ctx bounds the scan,
+// and the client's timeout bounds each request.
+func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) (found []*mvccpb.KeyValue, err error) {
+	from, end := []byte(cmp.Or(prefix, "\x00")), watch.PrefixEnd(prefix)
+	for size, more := int64(firstPage), true; more; size = min(4*size, maxPage) {
+		s := scan{client: c, ctx: ctx, need: need, large: size > firstPage}
+		r := c.CommitAlone(s.limit(), reading(&pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}))
+		if r.Err != nil {
+			return nil, r.Err
+		}
+		resp := r.Value.Responses[0].GetResponseRange()
+		p := page{from, end, resp.GetKvs()}
+		if more = resp.GetMore(); more {
+			p.end = successor(p.keys[len(p.keys)-1].Key)
+		}
+		kvs, err := s.fetch(p)
+		if err != nil {
+			return nil, err
+		}
+		for _, kv := range kvs {
+			if need(string(kv.Key)).wants(kv.Lease != 0) { // the key may be newer than the page
+				found = append(found, kv)
+			}
+		}
+		from = p.end
+	}
+	return found, nil
+}
+
+// A page holds all the keys in [from, end), in order and without their values.
+type page struct {
+	from, end []byte
+	keys      []*mvccpb.KeyValue
+}
+
+// A scan fetches the values for one page.
+type scan struct {
+	client *Client
+	ctx    context.Context
+	need   func(key string) Need
+	large  bool // responses may take much longer than usual, so a prompt hedge would double the traffic
+}
+
+func (s scan) limit() Limit {
+	limit := s.client.Within(s.ctx)
+	limit.HedgeLate = s.large
+	return limit
+}
+
+// fetch reads the needed keys of a page with their values.
+//
+// Since etcd 3.7, a keys-only read omits the leases unless it is sorted by value, which only works
+// for a bounded range. So a page that shows no lease may have to be listed again. If the keys that
+// we want are adjacent and all have leases, a comparison lets etcd return their values instead.
+func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
+	showsLeases := slices.ContainsFunc(p.keys, func(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 })
+	ranges, guessed := s.ranges(p, !showsLeases)
+	if guessed {
+		p.from, p.end = ranges[0].Key, ranges[len(ranges)-1].RangeEnd
+		t := reading(&pb.RangeRequest{Key: p.from, RangeEnd: p.end, KeysOnly: true, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_ASCEND})
+		if len(ranges) == 1 {
+			allLeased := &pb.Compare{Key: p.from, RangeEnd: p.end, Target: pb.Compare_LEASE, Result: pb.Compare_NOT_EQUAL, TargetUnion: &pb.Compare_Lease{}}
+			t = &pb.TxnRequest{Compare: []*pb.Compare{allLeased}, Success: reading(ranges[0]).Success, Failure: t.Success}
+		}
+		r := s.client.CommitAlone(s.limit(), t)
+		if r.Err != nil {
+			return nil, r.Err
+		}
+		p.keys = r.Value.Responses[0].GetResponseRange().GetKvs()
+		if len(ranges) == 1 && r.Value.Succeeded {
+			return p.keys, nil
+		}
+		slices.SortFunc(p.keys, func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
+		ranges, _ = s.ranges(p, false)
+	}
+	return s.client.readRanges(s.limit, ranges)
+}
+
+// ranges returns a read for each run of needed keys. Each range extends to the neighboring keys
+// that aren't needed, so it also covers keys that were created since the page was listed. guessed
+// reports whether the result depends on assumeLeased.
+func (s scan) ranges(p page, assumeLeased bool) (ranges []*pb.RangeRequest, guessed bool) {
+	var open *pb.RangeRequest
+	for i, kv := range p.keys {
+		need := s.need(string(kv.Key))
+		guessed = guessed || assumeLeased && need == IfLeased
+		switch wanted := need.wants(assumeLeased || kv.Lease != 0); {
+		case wanted && open == nil:
+			open = &pb.RangeRequest{Key: p.from, RangeEnd: p.end}
+			if i > 0 {
+				open.Key = successor(p.keys[i-1].Key)
+			}
+			ranges = append(ranges, open)
+		case !wanted && open != nil:
+			open.RangeEnd, open = kv.Key, nil
+		}
+	}
+	return ranges, guessed
+}
+
+// successor returns the first possible key after key.
+func successor(key []byte) []byte { return append(slices.Clip(key), 0) }
+
+// ReadKeys returns those of the keys that exist. Up to MaxOps keys are read at one revision. ctx
+// bounds the call, and the client's timeout bounds each request.
+func (c *Client) ReadKeys(ctx context.Context, keys ...string) ([]*mvccpb.KeyValue, error) {
+	ranges := make([]*pb.RangeRequest, len(keys))
+	for i, key := range keys {
+		ranges[i] = &pb.RangeRequest{Key: []byte(key)}
+	}
+	return c.readRanges(func() Limit { return c.Within(ctx) }, ranges)
+}
+
+// readRanges returns the keys in the ranges, in the order of the ranges.
+func (c *Client) readRanges(limit func() Limit, ranges []*pb.RangeRequest) ([]*mvccpb.KeyValue, error) {
+	var found []*mvccpb.KeyValue
+	for round := range slices.Chunk(ranges, readLanes*MaxOps) {
+		batches := slices.Collect(slices.Chunk(round, MaxOps))
+		kvs, errs := make([][]*mvccpb.KeyValue, len(batches)), make([]error, len(batches))
+		syncutil.For(len(batches), readLanes, func(i int) { kvs[i], errs[i] = c.readBatch(limit, batches[i]) })
+		if err := cmp.Or(errs...); err != nil {
+			return nil, err
+		}
+		found = append(found, slices.Concat(kvs...)...)
+	}
+	return found, nil
+}
+
+// readBatch reads ranges in one transaction, or in halves if etcd has a low --max-txn-ops.
+func (c *Client) readBatch(limit func() Limit, ranges []*pb.RangeRequest) (kvs []*mvccpb.KeyValue, err error) {
+	r := c.CommitAlone(limit(), reading(ranges...))
+	if half := len(ranges) / 2; half > 0 && errors.Is(r.Err, rpctypes.ErrTooManyOps) {
+		if kvs, err = c.readBatch(limit, ranges[:half]); err != nil {
+			return nil, err
+		}
+		rest, err := c.readBatch(limit, ranges[half:])
+		return append(kvs, rest...), err
+	}
+	for _, op := range r.Value.GetResponses() {
+		kvs = append(kvs, op.GetResponseRange().GetKvs()...)
+	}
+	return kvs, r.Err
+}

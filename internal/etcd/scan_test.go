@@ -1,0 +1,194 @@
+package etcd_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+)
+
+// versions has one etcd whose keys-only reads show the leases, and one whose reads don't.
+var versions = []string{"3.6.14", "3.7.3"}
+
+// A store is an in-memory etcd with a client, whose transactions it records.
+type store struct {
+	*etcd.Client
+	t      *testing.T
+	member *memetcd.Member
+
+	mu     sync.Mutex
+	txns   int                        // guarded by mu, as are the fields below
+	most   int                        // keys in the largest range response
+	values map[string]bool            // the keys whose values were transferred
+	before func(*pb.TxnRequest) error // may reject a transaction, or change the data first
+}
+
+const lease = 7
+
+func newStore(t *testing.T, version string) *store {
+	cluster, listener := memetcd.New(memetcd.Config{Version: version}), bufconn.Listen(1<<20)
+	s := &store{t: t, member: cluster.Leader(), values: map[string]bool{}, before: func(*pb.TxnRequest) error { return nil }}
+	t.Cleanup(cluster.Close)
+	t.Cleanup(s.member.Serve(listener, grpc.UnaryInterceptor(s.record)))
+	dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })
+	cli, err := clientv3.New(etcd.Complete(clientv3.Config{Endpoints: []string{"memory"}, DialOptions: []grpc.DialOption{dial}}, time.Second))
+	require.NoError(t, err)
+	s.Client = etcd.New(cli, etcd.Config{Timeout: 5 * time.Second, Open: t.Context(), Live: t.Context()}, nil)
+	t.Cleanup(func() {
+		s.Wait()
+		cli.Close()
+	})
+	_, err = s.member.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: 3600})
+	require.NoError(t, err)
+	return s
+}
+
+func (s *store) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	txn, ok := req.(*pb.TxnRequest)
+	if !ok {
+		return handle(ctx, req)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.txns++
+	if err := s.before(txn); err != nil {
+		return nil, err
+	}
+	resp, err := s.member.Txn(ctx, txn)
+	for _, op := range resp.GetResponses() {
+		s.most = max(s.most, len(op.GetResponseRange().GetKvs()))
+		for _, kv := range op.GetResponseRange().GetKvs() {
+			if len(kv.Value) > 0 {
+				s.values[string(kv.Key)] = true
+			}
+		}
+	}
+	return resp, err
+}
+
+func (s *store) put(key string, lease int64) {
+	_, err := s.member.Txn(s.t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{keys.Put(key, "value", lease)}})
+	require.NoError(s.t, err)
+}
+
+func (s *store) scan(prefix string, need func(string) etcd.Need) []string {
+	kvs, err := s.Scan(s.t.Context(), prefix, need)
+	require.NoError(s.t, err)
+	return names(s.t, kvs)
+}
+
+func names(t *testing.T, kvs []*mvccpb.KeyValue) (names []string) {
+	for _, kv := range kvs {
+		require.Equal(t, "value", string(kv.Value))
+		names = append(names, string(kv.Key))
+	}
+	return names
+}
+
+func ifLeased(string) etcd.Need { return etcd.IfLeased }
+
+// However the keys are mixed, Scan returns exactly those that are needed and transfers no other
+// value.
+func TestScan_TransfersOnlyNeededValues(t *testing.T) {
+	need := func(key string) etcd.Need { return etcd.Need(key[len(key)-1] - '0') }
+	for seed := range uint64(40) {
+		synctest.Test(t, func(t *testing.T) {
+			random := rand.New(rand.NewPCG(seed, 0))
+			s := newStore(t, versions[seed%2])
+			s.put("o1", lease)
+			s.put("q1", lease)
+			var want []string
+			kind, leased, runLength := etcd.IfLeased, true, 1+random.IntN(1<<random.IntN(10))
+			for i := range []int{0, 1, 200, 201, 1100}[seed%5] {
+				if random.IntN(runLength) == 0 {
+					kind, leased = etcd.Need(random.IntN(3)), random.IntN(2) == 0
+				}
+				key := fmt.Sprintf("p/%04d/%d", i, kind)
+				s.put(key, map[bool]int64{true: lease}[leased])
+				if kind == etcd.Always || kind == etcd.IfLeased && leased {
+					want = append(want, key)
+				}
+			}
+			require.Equal(t, want, s.scan("p/", need), "seed %d", seed)
+			require.Len(t, s.values, len(want), "seed %d", seed)
+		})
+	}
+}
+
+// Pages grow up to a cap, and a page of leased keys takes two requests.
+func TestScan_Requests(t *testing.T) {
+	for _, version := range versions {
+		synctest.Test(t, func(t *testing.T) {
+			s, n := newStore(t, version), 0
+			for _, test := range []struct{ keys, txns int }{{0, 1}, {200, 2}, {1000, 4}, {15_000, 10}} {
+				for ; n < test.keys; n++ {
+					s.put(fmt.Sprintf("%05d", n), lease)
+				}
+				s.txns = 0
+				require.Len(t, s.scan("", ifLeased), n)
+				require.Equal(t, test.txns, s.txns, "etcd %s, %d keys", version, n)
+			}
+			require.Equal(t, 10_000, s.most)
+		})
+	}
+}
+
+// If one key replaces another between the two reads of a page, Scan must not miss both: a
+// read-write lock would look free although it was held all the time.
+func TestScan_KeyIsReplaced(t *testing.T) {
+	for _, version := range versions {
+		for _, next := range []string{"p/a", "p/z"} {
+			synctest.Test(t, func(t *testing.T) {
+				s := newStore(t, version)
+				s.put("p/m", lease)
+				s.before = func(*pb.TxnRequest) (err error) {
+					if s.txns == 2 {
+						_, err = s.member.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{keys.Put(next, "value", lease), keys.Put("p/plain", "value", 0), keys.Delete("p/m")}})
+					}
+					return err
+				}
+				require.Equal(t, []string{next}, s.scan("p/", ifLeased))
+			})
+		}
+	}
+}
+
+func TestReadKeys_LowMaxTxnOps(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, "")
+		s.before = func(txn *pb.TxnRequest) error {
+			if len(txn.Success) > 16 {
+				return rpctypes.ErrGRPCTooManyOps
+			}
+			return nil
+		}
+		var asked, want []string
+		for i := range 1000 {
+			asked = append(asked, fmt.Sprint("key", i))
+			if !strings.HasSuffix(asked[i], "3") {
+				s.put(asked[i], 0)
+				want = append(want, asked[i])
+			}
+		}
+		kvs, err := s.ReadKeys(t.Context(), asked...)
+		require.NoError(t, err)
+		require.Equal(t, want, names(t, kvs))
+	})
+}

@@ -1,0 +1,83 @@
+package keys
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+// A Holder is a lock with its holder and its queue. locker.Holder documents the fields.
+type Holder struct {
+	Name, Value  string
+	Token, Lease int64
+	Waiters      []Waiter
+	Semaphore    string
+	Slot         int
+	RWLock, Mode string
+}
+
+// A Waiter is an entry in a queue. locker.Waiter documents the fields.
+type Waiter struct {
+	Value        string
+	Lease, Since int64
+	Slots        int
+}
+
+// Under reports whether a key that begins with prefix belongs to a lock whose name does too. The
+// key "a/.waiting/1" begins with "a/", but its lock doesn't.
+func Under(key, prefix string) bool {
+	name, _ := LockOf(key)
+	return len(name) >= len(prefix)
+}
+
+// Holders groups the keys of locks and of their queues by lock, sorted by name. It removes root,
+// which all the keys begin with, from the names.
+func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
+	list := make([]Holder, 0, len(kvs))
+	index := make(map[string]int, len(kvs))
+	for _, kv := range kvs {
+		name, queued := LockOf(string(kv.Key))
+		i, ok := index[name]
+		if !ok {
+			i, index[name] = len(list), len(list)
+			list = append(list, Holder{Name: strings.TrimPrefix(name, root)})
+		}
+		list[i].add(kv, queued)
+	}
+	for i := range list {
+		slices.SortFunc(list[i].Waiters, func(a, b Waiter) int { return cmp.Compare(a.Since, b.Since) })
+	}
+	slices.SortFunc(list, func(a, b Holder) int { // slot 2 comes before slot 10
+		return cmp.Or(strings.Compare(a.queue(), b.queue()), cmp.Compare(a.Slot, b.Slot))
+	})
+	return list
+}
+
+func (h *Holder) add(kv *mvccpb.KeyValue, queued bool) {
+	if name, ok := RWLockOf(h.Name); ok {
+		h.RWLock = name
+	}
+	if queued {
+		w := Waiter{Value: string(kv.Value), Lease: kv.Lease, Since: kv.CreateRevision}
+		if semaphore, slots, value, ok := ParseWaiter(h.Name, w.Value); ok {
+			h.Semaphore, h.Slot, w.Slots, w.Value = semaphore, -1, slots, value
+		}
+		h.Waiters = append(h.Waiters, w)
+		return
+	}
+	if semaphore, slot, ok := SlotOf(h.Name); ok {
+		h.Semaphore, h.Slot = semaphore, slot
+	}
+	h.Value, h.Token, h.Lease = string(kv.Value), kv.ModRevision, kv.Lease
+	h.Mode = ModeOf(h.Name, h.Value)
+}
+
+// queue is QueueOf(h.Name) without the search for ordinary locks, which would dominate a sort.
+func (h *Holder) queue() string {
+	if h.Semaphore == "" && h.Slot == 0 {
+		return h.Name
+	}
+	return QueueOf(h.Name)
+}
