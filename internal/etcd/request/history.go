@@ -31,6 +31,9 @@ func (c *Conn) Now() Moment {
 // Revision returns the highest revision that was known to be committed at m.
 func (m Moment) Revision() int64 { return m.revision }
 
+// Term returns the highest Raft term that was known at m.
+func (m Moment) Term() uint64 { return m.term }
+
 // Committed records that etcd has committed a revision. The record has no effect if the cluster was
 // rolled back after m.
 func (m Moment) Committed(revision int64) {
