@@ -35,7 +35,7 @@ lock is free.`,
 }
 
 func get(c *connect.Conn, name string, asJSON bool) error {
-	if base, isTick := strings.CutSuffix(name, job.TickSuffix); isTick && !asJSON && terminal.Is(os.Stdout) { // people read local times
+	if base, _ := keys.JobOf(name); name == keys.Tick(base) && !asJSON && terminal.Is(os.Stdout) { // people read local times
 		if run, err := state.LastRun(context.Background(), c, base); err == nil && !run.Tick.IsZero() {
 			text := job.ShowTick(run.Tick)
 			if !run.Ended.IsZero() {
@@ -46,10 +46,10 @@ func get(c *connect.Conn, name string, asJSON bool) error {
 		}
 	}
 	value, err := c.Locks.Get(name)
-	holders := []state.Holder{{Holder: locker.Holder{Value: value}}}
+	holders := []state.Holder{{Holder: keys.Holder{Value: value}}}
 	if errors.As(err, new(locker.LockNotFound)) {
 		free := err
-		if holders, _, err = state.HoldersOf(context.Background(), c.Locks, keys.Door(name)); err == nil && len(holders) == 0 {
+		if holders, _, err = state.HoldersOf(context.Background(), c, keys.Door(name)); err == nil && len(holders) == 0 {
 			return state.Hint(c, name, free)
 		}
 	}
@@ -67,7 +67,7 @@ func printValue(name string, h state.Holder, asJSON bool) error {
 			Name  string `json:"name"`
 			Value string `json:"value"`
 			Mode  string `json:"mode,omitempty"`
-		}{name, h.Value, h.Role})
+		}{name, h.Value, h.Mode})
 	}
 	value := h.Value
 	if terminal.Is(os.Stdout) && strings.ContainsFunc(value, func(r rune) bool { return !strconv.IsPrint(r) }) {

@@ -6,39 +6,39 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // The table shows who works under a lock, whatever the keys of a readers/writer lock are at that
 // moment.
 func TestListTable(t *testing.T) {
-	door := func(value string, token int64, waiters ...string) locker.Holder {
-		h := locker.Holder{Name: "c/.rw/door", Value: value, Token: token, Lease: token}
+	door := func(value string, token int64, waiters ...string) keys.Holder {
+		h := keys.Holder{Name: "c/.rw/door", Value: value, Token: token, Lease: token}
 		for _, w := range waiters {
-			h.Waiters = append(h.Waiters, locker.Waiter{Value: w})
+			h.Waiters = append(h.Waiters, keys.Waiter{Value: w})
 		}
 		return h
 	}
-	reader := func(name string, token int64) locker.Holder {
-		return locker.Holder{Name: "c/.rw/reader/" + name, Value: name, Token: token, Lease: token}
+	reader := func(name string, token int64) keys.Holder {
+		return keys.Holder{Name: "c/.rw/reader/" + name, Value: name, Token: token, Lease: token}
 	}
 	plain := door("by hand", 9)
 	plain.Lease = 0
 	for what, test := range map[string]struct {
-		held []locker.Holder
+		held []keys.Holder
 		want string
 	}{
-		"readers, first come first":    {[]locker.Holder{reader("a", 5), reader("b", 3)}, "c reader b 3 3 0|c reader a 5 5 0"},
-		"a writer, and others wait":    {[]locker.Holder{door("write w", 4, "read a", "write x")}, "c writer w 4 4 2"},
-		"a writer waits for a reader":  {[]locker.Holder{door("write w", 4, "read b"), reader("a", 3)}, "c reader a 3 3 2"},
-		"a reader finds the writer":    {[]locker.Holder{door("write w", 4), reader("a", 5)}, "c writer w 4 4 0"},
-		"a reader is about to begin":   {[]locker.Holder{door("read a", 4, "read b")}, "c - - - 2"},
-		"it begins beside another one": {[]locker.Holder{door("read a", 4), reader("b", 3)}, "c reader b 3 3 1"},
-		"the door is handed over":      {[]locker.Holder{door("", 0, "write w")}, "c - - - 1"},
-		"locker release has the door":  {[]locker.Holder{door("locker release on h:1", 4, "write w")}, "c locker release on h:1 4 4 1"},
-		"a key without a lease":        {[]locker.Holder{plain}, "c/.rw/door by hand 9 0 0"},
-		"other locks around": {[]locker.Holder{{Name: "c", Value: "l", Token: 1, Lease: 1}, door("write w", 4), {Name: "d/.rw/reader/a", Value: "a", Token: 3, Lease: 3}, {Name: "e", Value: "read l", Token: 2, Lease: 2}},
+		"readers, first come first":    {[]keys.Holder{reader("a", 5), reader("b", 3)}, "c reader b 3 3 0|c reader a 5 5 0"},
+		"a writer, and others wait":    {[]keys.Holder{door("write w", 4, "read a", "write x")}, "c writer w 4 4 2"},
+		"a writer waits for a reader":  {[]keys.Holder{door("write w", 4, "read b"), reader("a", 3)}, "c reader a 3 3 2"},
+		"a reader finds the writer":    {[]keys.Holder{door("write w", 4), reader("a", 5)}, "c writer w 4 4 0"},
+		"a reader is about to begin":   {[]keys.Holder{door("read a", 4, "read b")}, "c - - - 2"},
+		"it begins beside another one": {[]keys.Holder{door("read a", 4), reader("b", 3)}, "c reader b 3 3 1"},
+		"the door is handed over":      {[]keys.Holder{door("", 0, "write w")}, "c - - - 1"},
+		"locker release has the door":  {[]keys.Holder{door("locker release on h:1", 4, "write w")}, "c locker release on h:1 4 4 1"},
+		"a key without a lease":        {[]keys.Holder{plain}, "c/.rw/door by hand 9 0 0"},
+		"other locks around": {[]keys.Holder{{Name: "c", Value: "l", Token: 1, Lease: 1}, door("write w", 4), {Name: "d/.rw/reader/a", Value: "a", Token: 3, Lease: 3}, {Name: "e", Value: "read l", Token: 2, Lease: 2}},
 			"c l 1 1 0|c writer w 4 4 0|d reader a 3 3 0|e read l 2 2 0"},
 	} {
 		t.Run(what, func(t *testing.T) {

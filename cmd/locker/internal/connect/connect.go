@@ -12,29 +12,30 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
 // ReadTTL is the TTL for commands that take no lock.
 const ReadTTL = 0
 
-// A Conn is an open connection to etcd.
+// A Conn is an open connection to etcd. Etcd is the resilient client that Locks is built on, so
+// every request survives one bad member.
 type Conn struct {
 	*Settings
-	Etcd  *clientv3.Client
 	Locks locker.Client
+	Etcd  *etcd.Client
 }
 
+// NewConn returns a Conn that uses locks.
+func (c *Settings) NewConn(locks locker.Client) *Conn { return &Conn{c, locks, etcd.Inside(locks)} }
+
 // Connect opens a connection that lasts until ctx is done. The caller must close it before that.
-func (c *Settings) Connect(ctx context.Context, ttl time.Duration, more ...grpc.DialOption) (*Conn, error) {
+func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
 	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
-	config := locker.Config(endpoints, time.Duration(c.DialTimeout))
-	config.DialOptions = append(config.DialOptions, more...)
-	config.Context, config.Username, config.Password = ctx, c.user, c.password
+	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout)), Username: c.user, Password: c.password}
 	if name, password, ok := strings.Cut(c.user, ":"); ok && c.password == "" {
 		config.Username, config.Password = name, password
 	}
@@ -48,16 +49,11 @@ func (c *Settings) Connect(ctx context.Context, ttl time.Duration, more ...grpc.
 	if err := locker.UseCertificates(&config, c.cacert, c.cert, c.key); err != nil {
 		return nil, exit.Usagef("%v", err)
 	}
-	etcd, err := clientv3.New(config)
-	if err == nil {
-		var locks locker.Client
-		if locks, err = locker.NewFromClient(ctx, etcd, int64(ttl.Seconds()), c.options()...); err == nil {
-			return &Conn{c, etcd, locks}, nil
-		}
-		err = cmp.Or(errors.Unwrap(err), err) // explain names the endpoints
-		etcd.Close()
+	locks, err := locker.NewFromConfig(ctx, config, int64(ttl.Seconds()), c.options()...)
+	if err != nil {
+		return nil, c.Explain(cmp.Or(errors.Unwrap(err), err)) // Explain names the endpoints
 	}
-	return nil, c.Explain(err)
+	return c.NewConn(locks), nil
 }
 
 // options returns the options of the client. With LOCKER_DEBUG=1 it logs to standard error, because
@@ -71,20 +67,7 @@ func (c *Settings) options() []locker.Option {
 }
 
 // Close releases all locks, and closes the connection.
-func (c *Conn) Close() error {
-	return errors.Join(c.Locks.Close(), c.Etcd.Close())
-}
-
-// Reader returns a client that reads and watches keys even if a member is silent. The caller must
-// call stop.
-func (c *Conn) Reader() (client *cluster.Client, stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	client = cluster.New(c.Etcd, cluster.Config{Timeout: time.Duration(c.Timeout), Log: slog.New(slog.DiscardHandler), Open: ctx, Live: ctx}, func() bool { return true })
-	return client, func() {
-		cancel()
-		client.Wait()
-	}
-}
+func (c *Conn) Close() error { return c.Locks.Close() }
 
 // Explain says what to do about a cluster that does not answer.
 func (c *Settings) Explain(err error) error {
@@ -97,7 +80,7 @@ func (c *Settings) Explain(err error) error {
 		endpoints += ", which " + c.file + " names"
 	}
 	text := "etcd does not answer at " + endpoints
-	if last := cluster.LastAttempt(err); last != nil {
+	if last := etcd.LastAttempt(err); last != nil {
 		text += ": " + last.Error()
 		if strings.Contains(text, "http2: frame too large") || strings.Contains(text, "missing selected ALPN") {
 			text = "a web server answers at " + endpoints + ", and no etcd; check the port"

@@ -10,7 +10,7 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
 // Without endpoints the command tries the default address. If etcd does not answer there, the error
@@ -28,7 +28,7 @@ func TestExplain_NoEndpoints(t *testing.T) {
 	require.ErrorContains(t, err, "whether most members are up")
 	require.NotContains(t, err.Error(), "go run -C tests")
 
-	refused := cluster.After(locker.ErrNoAnswer, errors.New("certificate required"))
+	refused := etcd.After(locker.ErrNoAnswer, errors.New("certificate required"))
 	err = (&Settings{endpoints: "a:1,b:2"}).Explain(fmt.Errorf("wait for lock: %w", refused))
 	require.EqualError(t, err, "etcd does not answer at a:1,b:2: certificate required")
 }

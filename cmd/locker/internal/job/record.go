@@ -1,11 +1,12 @@
 package job
 
 import (
-	"fmt"
-	"strings"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // A Run is the last run of a job that has succeeded. Two keys describe it:
@@ -23,11 +24,21 @@ type Run struct {
 	Value        string    // of the lock, such as db-2:4711; "" if unknown
 }
 
-const TickSuffix = "/.once"
-
-func TickKey(job string) string { return job + TickSuffix }
-
-func RunKey(job string) string { return TickKey(job) + "/run" }
+// ParseRun returns the run that a job's two keys describe. Either may be nil. ok is false if the
+// first key holds anything but a tick.
+func ParseRun(job string, tick, details *mvccpb.KeyValue) (r Run, ok bool) {
+	r.Job = job
+	if tick == nil {
+		return r, true
+	}
+	if r.Tick, ok = keys.ParseTick(tick.Value); !ok || tick.Lease != 0 {
+		return Run{Job: job}, false
+	}
+	if details != nil && details.ModRevision == tick.ModRevision {
+		r.Began, r.Ended, r.Value = keys.ParseRun(details.Value)
+	}
+	return r, true
+}
 
 // String says for people when the run has ended, and who held the lock. If that is unknown, it says
 // which tick has finished.
@@ -45,19 +56,4 @@ func (r Run) End() time.Time {
 		return r.Tick
 	}
 	return r.Ended
-}
-
-// Details returns the content of the second key.
-func (r Run) Details() string {
-	return fmt.Sprintf("%s %s %s", r.Began.UTC().Format(time.RFC3339), r.Ended.UTC().Format(time.RFC3339), r.Value)
-}
-
-func (r *Run) AddDetails(text string) {
-	began, rest, _ := strings.Cut(text, " ")
-	ended, value, _ := strings.Cut(rest, " ")
-	from, errBegan := time.Parse(time.RFC3339, began)
-	to, errEnded := time.Parse(time.RFC3339, ended)
-	if errBegan == nil && errEnded == nil {
-		r.Began, r.Ended, r.Value = from, to, value
-	}
 }

@@ -9,11 +9,6 @@ import (
 	"time"
 )
 
-// MaxAhead is how far a tick may be ahead of the clock. A later one shows that a clock is wrong.
-const MaxAhead = time.Hour
-
-func FormatTick(tick time.Time) string { return tick.UTC().Format(time.RFC3339Nano) }
-
 // A number is stored as that many nanoseconds after the beginning of 1970. So the key always has
 // the format of Client.Once. No job has a date in that year.
 const maxNumber = 9_999_999_999_999_999 // 116 days

@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 var zones = []string{"UTC", "Europe/Helsinki", "Europe/London", "America/New_York", "Asia/Kolkata", "Africa/Cairo", "Australia/Lord_Howe", "Pacific/Kiritimati", "America/Havana"}
@@ -40,7 +42,7 @@ func TestTickOf(t *testing.T) {
 					last[zone] = time.Time{}
 				}
 				require.True(t, tick.After(last[zone]), "%s, every %v from %v: no run at %v", zone, every, from, began)
-				require.Less(t, tick.Sub(began), MaxAhead)
+				require.Less(t, tick.Sub(began), keys.MaxAhead)
 				last[zone] = tick
 			})
 		}

@@ -6,7 +6,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"os"
 	"os/signal"
 	"sync"
@@ -14,8 +13,8 @@ import (
 	"syscall"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
@@ -23,18 +22,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
-)
-
-const (
-	// ending is the time for a holder that knows of its loss to end its work. `locker run` kills
-	// its command at once.
-	ending = time.Second
-
-	// slow is how long a holder may take to end without a message. `locker run` gives up processes
-	// that it cannot kill after 10 s.
-	slow = 8 * time.Second
-
-	pollInterval = 200 * time.Millisecond // between two reads of the holder's lease
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // TakeAway takes a lock from a holder that is still the same, or from all readers that are still
@@ -44,22 +33,16 @@ const (
 // delete the keys. Other clients cannot acquire the lock then, unless etcd has one of the versions
 // whose quota ignores nested transactions.
 func TakeAway(c *connect.Conn, holders []state.Holder) error {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Duration(c.Timeout))
-	defer cancel()
-	ttls, longest := map[clientv3.LeaseID]time.Duration{}, time.Duration(0)
-	for _, h := range holders {
-		id := clientv3.LeaseID(h.Lease)
-		if _, known := ttls[id]; known {
-			continue
-		}
-		lease, err := c.Etcd.TimeToLive(ctx, id)
+	limit := func() etcd.Limit { return c.Etcd.Within(context.Background()) }
+	ttls, within := map[int64]time.Duration{}, ending
+	for _, id := range state.LeasesOf(holders) {
+		ttl, _, err := c.Etcd.TimeToLive(limit(), id)
 		if err != nil {
 			return c.Explain(err)
 		}
-		ttls[id] = max(0, time.Duration(lease.GrantedTTL)*time.Second) // it is -1 if the lease has just ended
-		longest = max(longest, ttls[id])
+		ttls[id], within = ttl, max(within, longestWait(ttl))
 	}
-	own, err := c.Etcd.Grant(ctx, int64((longest+ending+time.Duration(c.Timeout))/time.Second)+1)
+	own, err := c.Etcd.GrantUnrenewed(limit(), within+c.Etcd.Timeout+time.Second)
 	full := errors.Is(err, rpctypes.ErrNoSpace)
 	if err != nil && !full {
 		return c.Explain(err)
@@ -68,11 +51,11 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	var gone error
 	taken := 0
 	for _, h := range holders {
-		op := clientv3.OpDelete(h.Name)
-		if !full {
-			op = clientv3.OpPut(h.Name, value, clientv3.WithLease(own.ID))
+		op := keys.Put(h.Name, value, own)
+		if full {
+			op = keys.Delete(h.Name)
 		}
-		switch err := Change(c, h, op); {
+		switch err := change(c, h, op); {
 		case err == nil:
 			taken++
 		case exit.StatusOf(err) == exit.Denied: // other readers may still be there
@@ -82,9 +65,11 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 		}
 	}
 	if taken == 0 {
+		if !full {
+			c.Etcd.Revoke(limit(), own) // if this fails, the lease expires by itself
+		}
 		return gone
 	}
-	within := longest + ending
 	if terminal.Is(os.Stderr) && !full {
 		fmt.Fprintln(os.Stderr, "locker: the lock comes free when its holder has noticed the loss, within", within)
 	}
@@ -93,7 +78,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	var stuck atomic.Bool
 	for id, ttl := range ttls {
 		noticing.Go(func() {
-			if awaitEnd(c.Etcd, id, ttl) {
+			if awaitEnd(c.Etcd, holders[0].Name, id, ttl) {
 				stuck.Store(true)
 			}
 		})
@@ -103,9 +88,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 		fmt.Fprintln(os.Stderr, "locker: the holder has gone on renewing its lease. If it is a `locker run`, its command may have processes that SIGKILL does not end, and that go on beside the next holder.")
 	}
 	if !full {
-		ctx, cancel = context.WithTimeout(context.Background(), time.Duration(c.Timeout))
-		defer cancel()
-		if _, err = c.Etcd.Revoke(ctx, own.ID); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) { // deletes the keys
+		if err := c.Etcd.Revoke(limit(), own); err != nil { // deletes the keys
 			return c.Explain(err)
 		}
 	}
@@ -137,53 +120,27 @@ func finishFirst(within time.Duration) (interrupted func() error) {
 	}
 }
 
-// awaitEnd waits until a holder whose key was overwritten has ended its work. A client reads its
-// keys in each third of its TTL, and renews its lease as often. Then it has the time of ending. If
-// it does not renew the lease, it may be cut off. Then it has ended its work when the lease
-// expires.
-//
-// A `locker run` gives up its lease when its command has ended. stuck reports that the holder still
-// has its lease, or has had it for long.
-func awaitEnd(etcd *clientv3.Client, lease clientv3.LeaseID, ttl time.Duration) (stuck bool) {
-	ctx, cancel := context.WithTimeout(context.Background(), ttl+ending)
-	defer cancel()
-	began := time.Now()
-	renewed := false
-	for last := int64(math.MaxInt64); ctx.Err() == nil && !(renewed && time.Since(began) > ttl/3+ending); {
-		resp, err := etcd.TimeToLive(ctx, lease)
-		stuck = err == nil || stuck && ctx.Err() != nil
-		if err == nil {
-			if resp.TTL < 0 && last == 0 { // it has expired
-				return false
-			} else if resp.TTL < 0 {
-				time.Sleep(ending)
-				return time.Since(began) > slow
-			}
-			renewed = renewed || resp.TTL > last
-			last = resp.TTL
-		}
-		select {
-		case <-time.After(pollInterval):
-		case <-ctx.Done():
-		}
-	}
-	return stuck
-}
-
 func NewHolderError(h state.Holder) error {
-	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s has another holder now, and was not touched", show.Text(cmp.Or(h.RWName, h.Name)))}
+	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s has another holder now, and was not touched", show.Text(cmp.Or(h.RWLock, h.Name)))}
 }
 
-// Change writes the key of a lock if its holder is still the same.
-func Change(c *connect.Conn, h state.Holder, op clientv3.Op) error {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Duration(c.Timeout))
-	defer cancel()
-	resp, err := c.Etcd.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(h.Name), "=", h.Token)).Then(op).Commit()
-	if err != nil {
-		return c.Explain(err)
+// Delete deletes a key without a lease, unless it has changed since it was read.
+func Delete(c *connect.Conn, h state.Holder) error { return change(c, h, keys.Delete(h.Name)) }
+
+// change overwrites or deletes the key of a lock, unless its holder has changed.
+func change(c *connect.Conn, h state.Holder, op *pb.RequestOp) error {
+	r := c.Etcd.CommitAlone(c.Etcd.Within(context.Background()), &pb.TxnRequest{
+		Compare: keys.Written(h.Name, h.Token, h.Lease),
+		Success: []*pb.RequestOp{op},
+		Failure: []*pb.RequestOp{keys.Get(h.Name)},
+	})
+	if r.Err != nil || r.Value.Succeeded {
+		return c.Explain(r.Err)
 	}
-	if !resp.Succeeded {
-		return NewHolderError(h)
+	// An earlier attempt of the same request may have made the change. A deletion leaves no trace, but
+	// the holder is gone either way.
+	if put := op.GetRequestPut(); put == nil && r.Pending || put != nil && keys.OrZero(keys.At(r.Value, 0)).Lease == put.Lease {
+		return nil
 	}
-	return nil
+	return NewHolderError(h)
 }

@@ -3,26 +3,21 @@ package run
 import (
 	"context"
 	"fmt"
-	"math"
 	"os"
 	"slices"
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
-	"google.golang.org/grpc"
-
-	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 const (
 	announceInterval = time.Second     // between two reads of the queue
 	repeatInterval   = 5 * time.Minute // between two lines: CI services end a job that is silent for ten minutes
-	answerWithin     = 5 * time.Second // the time for one of these reads
 )
 
 // An announcer says what a run waits for, on a terminal or with -verbose. Its methods say, follow
@@ -32,11 +27,6 @@ type announcer struct {
 	waiting string        // the lock or semaphore that a line has named, and that is not held yet
 	began   time.Time     // when the wait for it began
 	written chan struct{} // closed when the last line is written
-
-	conn *grpc.ClientConn // to etcd; never changes after the first call of follow
-
-	mu     sync.Mutex
-	leases map[int64]bool // of this program; guarded by mu
 }
 
 // say writes a line after the earlier ones. It does not wait for that: a terminal may be stopped,
@@ -65,21 +55,12 @@ func (a *announcer) acquired() {
 // waited returns how long the wait has lasted.
 func (a *announcer) waited() string { return time.Since(a.began).Round(time.Second).String() }
 
-// note is an interceptor that learns the leases of this program, which identify it in a queue.
-func (a *announcer) note(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	if grant, ok := req.(*pb.LeaseGrantRequest); ok {
-		a.mu.Lock()
-		a.leases[grant.ID] = true
-		a.mu.Unlock()
-	}
-	return invoke(ctx, method, req, reply, conn, opts...)
-}
-
 // place says how many clients will get a lock before this program.
-func (a *announcer) place(waiters []locker.Waiter) string {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	before := slices.IndexFunc(waiters, func(w locker.Waiter) bool { return a.leases[w.Lease] })
+func place(c *connect.Conn, waiters []keys.Waiter) string {
+	own := c.Etcd.Leases()
+	before := slices.IndexFunc(waiters, func(w keys.Waiter) bool {
+		return slices.ContainsFunc(own, func(l *etcd.Lease) bool { return int64(l.ID) == w.Lease })
+	})
 	switch before {
 	case 0:
 		return "this run is next"
@@ -89,37 +70,10 @@ func (a *announcer) place(waiters []locker.Waiter) string {
 	return fmt.Sprintf("before us in the queue: %d", before)
 }
 
-// clientsOf returns the clients that hold what others wait for under a name, and those that wait.
-// Of a lock it reads only the key and the queue, because names below it may belong to thousands of
-// other locks.
-func (a *announcer) clientsOf(ctx context.Context, locks locker.Client, queue string) ([]state.Holder, []locker.Waiter, error) {
-	if keys.IsRW(queue) || keys.IsSlotQueue(queue) {
-		return state.HoldersOf(ctx, locks, queue)
-	}
-	ctx, cancel := context.WithTimeout(ctx, answerWithin)
-	defer cancel()
-	waiting := queue + keys.QueueInfix
-	resp, err := pb.NewKVClient(a.conn).Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{keys.Get(queue), keys.Page(waiting, waiting, 0)}}, grpc.MaxCallRecvMsgSize(math.MaxInt32))
-	if err != nil {
-		return nil, nil, err
-	}
-	k := state.Keyspace{Prefix: queue, KVs: map[string]*mvccpb.KeyValue{}}
-	for _, op := range resp.Responses {
-		for _, kv := range op.GetResponseRange().GetKvs() {
-			k.KVs[string(kv.Key)] = kv
-		}
-	}
-	lock := k.Holders()
-	if len(lock) == 0 || lock[0].Token == 0 {
-		return nil, nil, nil
-	}
-	return state.AsShown(lock), lock[0].Waiters, nil
-}
-
 // follow says who holds a lock, and how many clients are before this program in the queue, until
 // stop is called. Of several readers it names the first. slots is 0 for a lock. For a semaphore
 // follow does not name the holders.
-func (a *announcer) follow(ctx context.Context, locks locker.Client, name, queue string, slots int) (stop func()) {
+func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue string, slots int) (stop func()) {
 	if a.silent {
 		return func() {}
 	}
@@ -145,10 +99,10 @@ func (a *announcer) follow(ctx context.Context, locks locker.Client, name, queue
 				return
 			}
 			text := "" // nothing is known
-			holders, waiters, err := a.clientsOf(ctx, locks, queue)
+			holders, waiters, err := state.HoldersOf(ctx, c, queue)
 			if err == nil && len(holders) > 0 && len(waiters) > 0 {
 				h := holders[0]
-				if token != 0 && token != h.Token && h.Role != state.Reading { // the next reader has begun long ago
+				if token != 0 && token != h.Token && h.Mode != state.Reading { // the next reader has begun long ago
 					since = time.Now().Format(" since 15:04")
 				}
 				token = h.Token
@@ -158,7 +112,7 @@ func (a *announcer) follow(ctx context.Context, locks locker.Client, name, queue
 				if len(holders) > 1 && slots == 0 {
 					text += " and other readers"
 				}
-				text += "; " + a.place(waiters)
+				text += "; " + place(c, waiters)
 			}
 			switch {
 			case time.Since(said) >= repeatInterval:

@@ -1,8 +1,6 @@
 package run
 
 import (
-	"context"
-	"fmt"
 	"os"
 	"path/filepath"
 	"sync"
@@ -12,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -27,9 +25,9 @@ func TestAnnouncer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		server.NewClient().Lock("job", "first", nil)
-		waiter, say := server.NewClient(), announcer{conn: server.Etcd().ActiveConnection()}
+		waiter, say := new(connect.Settings).NewConn(server.NewClient()), announcer{}
 		var waiting sync.WaitGroup
-		waiting.Go(func() { waiter.LockWait(t.Context(), "job", "second", nil) })
+		waiting.Go(func() { waiter.Locks.LockWait(t.Context(), "job", "second", nil) })
 		stop := say.follow(t.Context(), waiter, "job", "job", 0)
 		time.Sleep(6 * time.Minute)
 		server.Freeze() // ends the wait, and the run tries again
@@ -44,34 +42,9 @@ func TestAnnouncer(t *testing.T) {
 	})
 	text, err := os.ReadFile(output.Name())
 	require.NoError(t, err)
-	require.Regexp(t, `^locker: waiting for job, held by first; before us in the queue: 1
-locker: waiting for job for 5m1s, held by first; before us in the queue: 1
+	require.Regexp(t, `^locker: waiting for job, held by first; this run is next
+locker: waiting for job for 5m1s, held by first; this run is next
 locker: waiting for job for 11m\d+s
 locker: acquired job after 12m\d+s
 $`, string(text))
-}
-
-// What a waiting run reads does not depend on the number of locks below its name.
-func TestAnnouncer_ManyLocks(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		server := lockertest.NewServer(t)
-		etcd, holder := server.Etcd(), server.NewClient()
-		holder.Lock("orders", "first", nil)
-		for i := range 300 {
-			holder.Lock(fmt.Sprint("orders/", i), "another lock", nil)
-		}
-		ctx, cancel := context.WithCancel(t.Context())
-		var waiting sync.WaitGroup
-		waiting.Go(func() { server.NewClient().LockWait(ctx, "orders", "second", nil) })
-		synctest.Wait()
-		say := announcer{conn: etcd.ActiveConnection()}
-		holders, waiters, err := say.clientsOf(t.Context(), locker.Client{}, "orders") // the zero Client can list nothing
-		require.NoError(t, err)
-		require.Len(t, holders, 1)
-		require.Equal(t, "first", holders[0].Value)
-		require.Len(t, waiters, 1)
-		require.Equal(t, "second", waiters[0].Value)
-		cancel()
-		waiting.Wait()
-	})
 }

@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
@@ -15,7 +15,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // runOnce runs a command, unless a run for its tick or a later one has finished. A run without a
@@ -30,7 +30,7 @@ func (h *held) runOnce(o Options, run func() error) error {
 	}
 	if job.IsNumber(o.tick) == job.IsNumber(h.last.Tick) && !o.tick.After(h.last.Tick) {
 		if later := o.laterThan(h.last.Tick); later != "" || o.talks() {
-			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.last.Tick), later, forgetting(job.TickKey(o.names[0])))
+			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.last.Tick), later, forgetting(keys.Tick(o.names[0])))
 		}
 		return nil
 	}
@@ -78,25 +78,25 @@ func (h *held) overdue(ctx context.Context, o Options) string {
 // finish stores the tick of a command that has succeeded. It tries that for as long as the lock
 // lasts, because otherwise the job runs again.
 func (h *held) finish(o Options, began time.Time) error {
-	run := job.Run{Job: o.names[0], Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}
-	ops := []clientv3.Op{clientv3.OpPut(job.TickKey(run.Job), job.FormatTick(run.Tick)), clientv3.OpPut(job.RunKey(run.Job), run.Details())}
+	name, guard := o.names[0], h.reports[0].Guard()
+	t := &pb.TxnRequest{
+		Compare: []*pb.Compare{keys.Unchanged(string(guard.KeyBytes()), h.reports[0].Token)},
+		Success: []*pb.RequestOp{keys.Put(keys.Tick(name), keys.FormatTick(o.tick), 0), keys.Put(keys.Run(name), keys.FormatRun(began, time.Now(), o.value), 0)},
+	}
 	err, ended := atEnd(h, func() error {
 		for {
-			ctx, cancel := context.WithTimeout(h.lost, time.Duration(h.Timeout)) // the connection may be replaced while a request is under way
-			resp, err := h.Etcd.Txn(ctx).If(h.reports[0].Guard()).Then(ops...).Commit()
-			cancel()
-			switch {
-			case errors.Is(err, rpctypes.ErrPermissionDenied) && len(ops) > 1: // the user may have the rights to the tick only
-				ops = ops[:1]
+			r := h.Etcd.CommitAlone(h.Etcd.Within(h.lost), t)
+			switch err := r.Err; {
+			case errors.Is(err, rpctypes.ErrPermissionDenied) && len(t.Success) > 1: // the user may have permission for the tick only
+				t.Success = t.Success[:1]
 				continue
-			case err == nil && !resp.Succeeded:
+			case err == nil && !r.Value.Succeeded:
 				return exit.Failure{Status: exit.Lost, Text: "the lock was lost"}
-			case err == nil || !cluster.Classify(err).Transient:
-				return err
-			case h.lost.Err() != nil:
+			case err != nil && h.lost.Err() != nil:
 				return locker.ErrNoAnswer
+			case !errors.Is(err, locker.ErrNoAnswer):
+				return err
 			}
-			time.Sleep(cluster.MinBackoff)
 		}
 	})
 	if !ended {
@@ -109,9 +109,9 @@ func (h *held) finish(o Options, began time.Time) error {
 // others.
 func (h *held) finished(ctx context.Context, o Options) (last job.Run, err error) {
 	last, err = state.LastRun(ctx, h.Conn, o.names[0])
-	if err == nil && time.Until(last.Tick) > job.MaxAhead {
+	if err == nil && time.Until(last.Tick) > keys.MaxAhead {
 		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s was run for %s, which is more than an hour ahead of the clock of this host. "+
-			"If this clock is right, another one was wrong, and this command lets the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), forgetting(job.TickKey(o.names[0])))}
+			"If this clock is right, another one was wrong, and this command lets the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), forgetting(keys.Tick(o.names[0])))}
 	}
 	return last, err
 }

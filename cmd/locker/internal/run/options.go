@@ -15,6 +15,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // Options are the flags of run.
@@ -185,7 +186,7 @@ func (o *Options) completeTick() error {
 		}
 	case o.tick.IsZero():
 		return nil
-	case time.Until(o.tick) > job.MaxAhead:
+	case time.Until(o.tick) > keys.MaxAhead:
 		return exit.Usagef("the tick %s is more than an hour ahead of the clock of this host", job.ShowTick(o.tick))
 	}
 	if len(o.names) > 1 {

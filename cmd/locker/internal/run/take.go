@@ -10,8 +10,6 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
@@ -19,7 +17,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/internal/several"
 )
@@ -33,7 +31,7 @@ func take(ctx context.Context, settings *connect.Settings, o Options) (*held, er
 		waiting, cancel = context.WithTimeout(ctx, time.Duration(o.wait))
 		defer cancel()
 	}
-	say := announcer{silent: !o.talks(), leases: map[int64]bool{}}
+	say := announcer{silent: !o.talks()}
 	patient := o.wait > 0
 	for again := false; ; again = true {
 		h, connected, err := takeAll(waiting, settings, o, &say)
@@ -46,7 +44,7 @@ func take(ctx context.Context, settings *connect.Settings, o Options) (*held, er
 		}
 		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute))) // etcd may be busy with the logins of other runs
 		select {
-		case <-time.After(cluster.MaxBackoff):
+		case <-time.After(etcd.MaxBackoff):
 		case <-waiting.Done():
 			return nil, err
 		}
@@ -59,7 +57,7 @@ func heals(err error) bool {
 	case exit.Unreachable, exit.Lost:
 		return true
 	case exit.Other:
-		return !errors.As(err, new(exit.Failure)) && cluster.Classify(err).Transient
+		return !errors.As(err, new(exit.Failure)) && etcd.Classify(err).Transient
 	}
 	return false
 }
@@ -67,19 +65,18 @@ func heals(err error) bool {
 func takeAll(waiting context.Context, settings *connect.Settings, o Options, say *announcer) (h *held, connected bool, err error) {
 	life, end := context.WithCancel(context.Background()) // of the client: the end of the wait ends it only while it connects
 	stop := context.AfterFunc(waiting, end)
-	c, err := settings.Connect(life, time.Duration(o.ttl), grpc.WithChainUnaryInterceptor(say.note))
+	c, err := settings.Connect(life, time.Duration(o.ttl))
 	if !stop() && err == nil { // the wait has ended the client that has just connected
 		err = errors.Join(context.Cause(waiting), c.Close())
 	}
 	if err != nil {
 		end()
 		if waiting.Err() != nil && exit.StatusOf(err) != exit.Unreachable { // err says that the client was closed
-			err = settings.Explain(cluster.After(waiting.Err(), cluster.LastAttempt(err)))
+			err = settings.Explain(etcd.After(waiting.Err(), etcd.LastAttempt(err)))
 		}
 		return nil, false, err
 	}
 	h = &held{Conn: c, tokens: make([]int64, len(o.names)), lost: context.Background()}
-	say.conn = c.Etcd.ActiveConnection()
 	t := taking{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
 	if _, err = several.Acquire(len(t.names), &t); err == nil {
 		t.keep(len(t.names))
@@ -126,7 +123,7 @@ func (t *taking) Wait(i int) error {
 	waiting, end := context.WithCancel(t.ctx)
 	defer end()
 	defer context.AfterFunc(t.lost, end)()
-	stop := t.say.follow(waiting, t.Locks, name, queue, t.o.slots)
+	stop := t.say.follow(waiting, t.Conn, name, queue, t.o.slots)
 	r := lock(waiting, t.o.value)
 	stop()
 	var denied locker.LockDenied
@@ -200,12 +197,11 @@ func (h *held) otherKind(ctx context.Context, name string, o Options) string {
 	switch {
 	case o.slots > 0:
 	case o.shared || o.exclusive:
-		lock := locker.Holder{Name: name}
-		if err := state.AddKey(ctx, h.Conn, &lock); err == nil && lock.Token != 0 {
-			return show.Text(lock.Value)
+		if lock, _, _ := h.Etcd.Read(h.Etcd.Within(ctx), name); lock != nil {
+			return show.Text(string(lock.Value))
 		}
 	default:
-		if holders, _, _ := state.HoldersOf(ctx, h.Locks, keys.Door(name)); len(holders) > 0 {
+		if holders, _, _ := state.HoldersOf(ctx, h.Conn, keys.Door(name)); len(holders) > 0 {
 			return holders[0].String()
 		}
 	}
@@ -236,15 +232,15 @@ func (h *held) holderText(ctx context.Context, name, queue string, o Options) st
 		return fmt.Sprintf("none of the %d slots of %s is available", o.slots, show.Text(name))
 	}
 	if queue == name {
-		if value, err := h.Locks.Get(name); err == nil { // a user may have the rights for this, and not for holdersOf
+		if value, err := h.Locks.Get(name); err == nil { // a user may have permission for the key, and not for its queue
 			return fmt.Sprintf("%s is held by %s", show.Text(name), show.Text(value))
 		}
 	}
-	holders, _, _ := state.HoldersOf(ctx, h.Locks, queue)
+	holders, _, _ := state.HoldersOf(ctx, h.Conn, queue)
 	switch {
 	case len(holders) == 0:
 		return fmt.Sprintf("%s is held by another client", show.Text(name))
-	case o.shared && holders[0].Role == state.Reading:
+	case o.shared && holders[0].Mode == state.Reading:
 		return fmt.Sprintf("%s is held by %s, and a writer waits for it", show.Text(name), holders[0])
 	}
 	return fmt.Sprintf("%s is held by %s", show.Text(name), holders[0])
@@ -264,11 +260,11 @@ func (h *held) heldByCallers(ctx context.Context, queue string, o Options) bool 
 	if len(callers) == 0 {
 		return false
 	}
-	holders, _, _ := state.HoldersOf(ctx, h.Locks, queue)
+	holders, _, _ := state.HoldersOf(ctx, h.Conn, queue)
 	wanted := max(1, o.slots)
 	own := 0
 	for _, caller := range holders {
-		beside := o.shared && o.try && caller.Role == state.Reading
+		beside := o.shared && o.try && caller.Mode == state.Reading
 		if callers[heldEntry(caller.Token, caller.Name)] && caller.Slot < wanted && !beside {
 			own++
 		}

@@ -16,7 +16,7 @@ import (
 func TestTaking_Silence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		run := taking{held: &held{Conn: &connect.Conn{Locks: server.NewClient()}}, ctx: t.Context(), o: Options{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
+		run := taking{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, ctx: t.Context(), o: Options{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
 		require.True(t, run.Try(0))
 		server.Freeze()
 		began := time.Now()

@@ -3,24 +3,19 @@ package state
 
 import (
 	"cmp"
-	"context"
 	"math"
 	"slices"
 	"strings"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// A Holder is a locker.Holder as the command shows it. For a readers/writer lock it has what
-// follows from the keys of all readers and writers together: see sides.
+// A Holder is a lock as the command shows it. For a read-write lock, its fields follow from the keys
+// of all readers and writers together, so Mode is empty unless the client holds the lock.
 type Holder struct {
-	locker.Holder
-	RWName  string // the name of the readers/writer lock; "" for others
-	Role    string // read or write if it holds a readers/writer lock; otherwise ""
-	Waiting int    // the clients that wait for the lock, or for the whole readers/writer lock
+	keys.Holder
+	Waiting int // the clients that wait for the lock, or for the whole readers/writer lock
 
 	Lifetime Lifetime // zero if it was not read
 }
@@ -33,7 +28,7 @@ const (
 
 // String names the holder for people.
 func (h Holder) String() string {
-	switch h.Role {
+	switch h.Mode {
 	case Reading:
 		return "reader " + show.Text(h.Value)
 	case Writing:
@@ -44,17 +39,17 @@ func (h Holder) String() string {
 
 // Label returns the name of the lock for people, which all its readers share.
 func (h Holder) Label() string {
-	if h.RWName != "" && !IsPlain(h.Holder) {
-		return h.RWName
+	if h.RWLock != "" && !h.IsPlain() {
+		return h.RWLock
 	}
 	return h.Name
 }
 
 // Waiter returns a client that waits for the lock, with its mode.
-func (h Holder) Waiter(w locker.Waiter) Holder {
-	client := Holder{Holder: locker.Holder{Value: w.Value}}
-	if h.RWName != "" {
-		client.Role, client.Value = ModeOf(w.Value)
+func (h Holder) Waiter(w keys.Waiter) Holder {
+	client := Holder{Holder: keys.Holder{Value: w.Value}}
+	if h.RWLock != "" {
+		client.Mode, client.Value = ModeOf(w.Value)
 	}
 	return client
 }
@@ -70,8 +65,8 @@ func ModeOf(value string) (mode, rest string) {
 	return "", value
 }
 
-// AsShown returns what locker.Client.Holders has returned as the command shows it.
-func AsShown(all []locker.Holder) (list []Holder) {
+// AsShown converts the result of [keys.Holders].
+func AsShown(all []keys.Holder) (list []Holder) {
 	for len(all) > 0 {
 		name, isRW := keys.RWLockOf(all[0].Name)
 		if !isRW {
@@ -84,7 +79,7 @@ func AsShown(all []locker.Holder) (list []Holder) {
 			list, all = append(list, h), all[1:]
 			continue
 		}
-		end := slices.IndexFunc(all, func(h locker.Holder) bool { return !strings.HasPrefix(h.Name, keys.RWKeys(name)) })
+		end := slices.IndexFunc(all, func(h keys.Holder) bool { return !strings.HasPrefix(h.Name, keys.RWKeys(name)) })
 		if end < 0 {
 			end = len(all)
 		}
@@ -96,7 +91,7 @@ func AsShown(all []locker.Holder) (list []Holder) {
 // sides returns the holders of a readers/writer lock, first come first. A client that has the door
 // may still wait: a writer for the readers before it, and a reader for a moment. Then it is the
 // first of the waiters, and the door has no holder.
-func sides(name string, all []locker.Holder) (list []Holder) {
+func sides(name string, all []keys.Holder) (list []Holder) {
 	first := int64(math.MaxInt64) // the token of the first reader
 	for _, h := range all {
 		if h.Name != keys.Door(name) {
@@ -107,49 +102,28 @@ func sides(name string, all []locker.Holder) (list []Holder) {
 	for _, h := range all { // the door comes before the readers
 		mode := Reading
 		if h.Name == keys.Door(name) {
-			atDoor := locker.Waiter{Value: h.Value, Lease: h.Lease, LeaseID: h.LeaseID, Since: h.Token}
+			atDoor := keys.Waiter{Value: h.Value, Lease: h.Lease, Since: h.Token}
 			mode, h.Value = ModeOf(h.Value)
 			if writes = mode == Writing && h.Token < first; !writes && mode != "" {
 				h.Waiters = slices.Insert(h.Waiters, 0, atDoor)
-				h.Value, h.Token, h.Lease, h.LeaseID, mode = "", 0, 0, "", ""
+				h.Value, h.Token, h.Lease, mode = "", 0, 0, ""
 			}
 		} else if writes { // this reader finds the writer, and gives up
 			continue
 		}
 		waiting += len(h.Waiters) // all are at the door
-		list = append(list, Holder{Holder: h, RWName: name, Role: mode, Waiting: waiting})
+		h.Mode = mode
+		list = append(list, Holder{Holder: h, Waiting: waiting})
 	}
 	slices.SortFunc(list, func(a, b Holder) int { return cmp.Compare(a.Token, b.Token) })
 	return list
 }
 
-// HoldersOf returns the clients that hold a lock, the slots of a semaphore, or a readers/writer
-// lock, and those that wait for it. queue is the name under which they wait, as in locker.Holder.
-// There are none for a user without the right to read these keys, who may use other kinds of locks.
-func HoldersOf(ctx context.Context, locks locker.Client, queue string) (holders []Holder, waiters []locker.Waiter, err error) {
-	prefix := queue
-	if name, isRW := keys.RWLockOf(queue); isRW {
-		prefix = keys.RWKeys(name)
-	}
-	all, err := locks.Holders(ctx, prefix)
-	for _, h := range AsShown(all) {
-		if keys.WaitOf(h.Name) != queue {
-			continue
-		}
-		if h.Token != 0 {
-			holders = append(holders, h)
-		}
-		waiters = append(waiters, h.Waiters...)
-	}
-	if exit.StatusOf(err) == exit.NoPermission {
-		err = nil
-	}
-	return holders, waiters, err
-}
+// IsPlain reports whether the lock's key has no lease. No client holds the lock then, and none can
+// acquire it.
+func (h Holder) IsPlain() bool { return h.Token != 0 && h.Lease == 0 }
 
-// IsPlain reports whether the key of a lock has no lease.
-func IsPlain(h locker.Holder) bool { return h.Token != 0 && h.Lease == 0 }
-
+// Join returns a comma-separated list of the holders' texts.
 func Join(holders []Holder, text func(Holder) string) string {
 	var all []string
 	for _, h := range holders {

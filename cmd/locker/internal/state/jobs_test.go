@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -17,7 +17,7 @@ import (
 func TestLastRuns(t *testing.T) {
 	server := lockertest.NewServer(t)
 	etcd := server.Etcd()
-	c := &connect.Conn{Settings: testConnection, Etcd: etcd}
+	c := conn(server)
 	put := func(ops ...clientv3.Op) {
 		_, err := etcd.Txn(t.Context()).Then(ops...).Commit()
 		require.NoError(t, err)
@@ -25,7 +25,7 @@ func TestLastRuns(t *testing.T) {
 	began := time.Date(2026, 1, 31, 2, 0, 1, 0, time.UTC)
 	run := job.Run{Job: "night/db", Tick: began.Truncate(24 * time.Hour), Began: began, Ended: began.Add(time.Hour), Value: "a value\nwith spaces  "}
 	tick := clientv3.OpPut("night/db/.once", "2026-01-31T00:00:00Z")
-	put(tick, clientv3.OpPut("night/db/.once/run", run.Details()))
+	put(tick, clientv3.OpPut("night/db/.once/run", keys.FormatRun(run.Began, run.Ended, run.Value)))
 	put(clientv3.OpPut("night/files/.once", "1970-01-01T00:00:00.000000052Z"))
 	put(clientv3.OpPut("night/other/.once", "of another program"))
 	put(clientv3.OpPut("night/held", "a lock"))
@@ -36,6 +36,10 @@ func TestLastRuns(t *testing.T) {
 	require.Equal(t, "for 52", runs[1].String())
 	require.Zero(t, runs[1].End())
 	require.Equal(t, fmt.Sprintf("%s by %q", run.Ended.Local().Format("2006-01-02 15:04"), run.Value), run.String())
+
+	runs, err = LastRuns(t.Context(), c, "night/db/")
+	require.NoError(t, err)
+	require.Empty(t, runs, "a job is not below its own name")
 
 	put(tick) // by Client.Once, or an earlier version
 	got, err := LastRun(t.Context(), c, "night/db")

@@ -1,73 +1,23 @@
 package state
 
 import (
-	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
-	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
-
-var testConnection = &connect.Settings{Timeout: cli.Duration(5 * time.Second)}
-
-// The keys show the same locks as the library, which leaves out plain keys.
-func TestKeyspace_Holders(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		server := lockertest.NewServer(t)
-		etcd := server.Etcd()
-		var waiting sync.WaitGroup
-		for i := range 12 {
-			c, value := server.NewClient(), fmt.Sprint("client ", i)
-			for _, name := range []string{"a", "a/b", "b"} {
-				waiting.Go(func() { c.LockWait(t.Context(), name, value, nil) })
-			}
-			waiting.Go(func() { c.Semaphore("a/s", 11).LockWait(t.Context(), value) })
-			waiting.Go(func() { c.ReadLock("a/rw").LockWait(t.Context(), value) })
-			waiting.Go(func() { c.WriteLock("a/rw").LockWait(t.Context(), value) })
-			synctest.Wait()
-		}
-		c := server.NewClient()
-		for _, prefix := range []string{"", "a", "a/", "a/s", "a/b", "c"} {
-			want, err := c.Holders(t.Context(), prefix)
-			require.NoError(t, err)
-			for i := range want {
-				want[i].LeaseID = ""
-				for j := range want[i].Waiters {
-					want[i].Waiters[j].LeaseID = ""
-				}
-			}
-			k, err := ReadAll(&connect.Conn{Settings: testConnection, Etcd: etcd}, prefix)
-			require.NoError(t, err)
-			require.Equal(t, want, k.Holders(), prefix)
-		}
-		server.Freeze() // ends the waits
-		waiting.Wait()
-		server.Thaw()
-	})
-}
-
-// A list that is longer than a page is complete.
-func TestKeyspace_Pages(t *testing.T) {
-	server := lockertest.NewServer(t)
-	etcd := server.Etcd()
-	for _, n := range []int{firstPage, firstPage + 1} {
-		for i := range n {
-			_, err := etcd.Put(t.Context(), fmt.Sprintf("%d/%d", n, i), "")
-			require.NoError(t, err)
-		}
-		k, err := ReadAll(&connect.Conn{Settings: testConnection, Etcd: etcd}, fmt.Sprint(n, "/"))
-		require.NoError(t, err)
-		require.Len(t, k.KVs, n)
-	}
-}
 
 // A plain key is a lock only if clients wait for it, or if its name was given. The key of a job is
 // none.
@@ -80,13 +30,13 @@ func TestKeyspace_Plain(t *testing.T) {
 			require.NoError(t, err)
 		}
 		names := func(prefix string) string {
-			k, err := ReadAll(&connect.Conn{Settings: testConnection, Etcd: etcd}, prefix)
+			k, err := Read(t.Context(), conn(server), Selection{Prefix: prefix})
 			require.NoError(t, err)
 			var all []string
 			for _, h := range k.Holders() {
 				all = append(all, h.Name+" "+h.Value)
 			}
-			for _, r := range k.FinishedRuns() {
+			for _, r := range k.Runs() {
 				all = append(all, r.Job+" "+job.ShowTick(r.Tick.UTC()))
 			}
 			return strings.Join(all, ", ")
@@ -103,4 +53,59 @@ func TestKeyspace_Plain(t *testing.T) {
 		waiting.Wait()
 		require.Contains(t, names("p/o"), "p/other waiter")
 	})
+}
+
+func conn(server *lockertest.Server) *connect.Conn {
+	return new(connect.Settings).NewConn(server.NewClient())
+}
+
+// A * is a wildcard unless a name contains it. Only the keys of matching locks and jobs are read.
+func TestSelect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		c := conn(server)
+		for _, name := range []string{"shop/orders/7", "shop/orders/8", "a*b", "axb"} {
+			require.NoError(t, c.Locks.Lock(name, "holder", nil).Err)
+		}
+		require.NoError(t, c.Locks.ReadLock("catalog").LockWait(t.Context(), "reader").Err)
+		for key, value := range map[string]string{"night/orders/.once": "2026-05-01T00:00:00Z", "data/orders/7": "of another program"} {
+			_, err := server.Etcd().Put(t.Context(), key, value)
+			require.NoError(t, err)
+		}
+		for arg, want := range map[string][]string{
+			"*orders/7":     {"shop/orders/7"},
+			"*orders":       {"shop/orders/7", "shop/orders/8", "night/orders"},
+			"s*/8":          {"shop/orders/8"},
+			"a*":            {"a*b"},
+			"*log":          {"catalog"},
+			"*once":         nil,
+			"night/orders/": nil,
+		} {
+			s, err := Select(t.Context(), c, arg)
+			require.NoError(t, err)
+			k, err := Read(t.Context(), c, s)
+			require.NoError(t, err)
+			var names []string
+			for _, h := range k.Holders() {
+				names = append(names, h.Label())
+			}
+			for _, r := range k.Runs() {
+				names = append(names, r.Job)
+			}
+			require.Equal(t, want, names, arg)
+			require.Len(t, k.KVs, len(want), arg)
+		}
+		_, err := Select(t.Context(), c, "*\xff")
+		require.Equal(t, exit.Usage, exit.StatusOf(err))
+	})
+}
+
+// A watch also reports other applications' keys, which a Keyspace must not accumulate.
+func TestKeyspace_Apply(t *testing.T) {
+	k := Keyspace{KVs: map[string]*mvccpb.KeyValue{}}
+	for key, lease := range map[string]int64{"lock": 1, "job/.once": 0, "data": 0, "data/.waiting/1": 1} {
+		k.Apply(etcd.Event{KV: &mvccpb.KeyValue{Key: []byte(key), Lease: lease, ModRevision: 1}})
+	}
+	require.ElementsMatch(t, []string{"lock", "job/.once", "data/.waiting/1"}, slices.Collect(maps.Keys(k.KVs)))
+	require.Equal(t, []string{"data"}, k.Blockers())
 }

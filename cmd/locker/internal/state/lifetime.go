@@ -1,60 +1,136 @@
 package state
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// A Lifetime has the TTL that etcd has granted for a lease, and what is left of it.
-type Lifetime struct{ Granted, Left time.Duration }
+// A Lifetime is what is known about a holder's lease.
+type Lifetime struct {
+	Granted time.Duration // the TTL; 0 if the lease no longer exists
+	Left    time.Duration // rounded down to seconds
+	Age     time.Duration // a lower bound for the time since the last keepalive
+	Reset   bool          // an election reset the lease, and no keepalive has been seen since
+	Renewed bool          // the Tracker has seen a keepalive since the last election
+}
 
-// age returns when the client has renewed the lease. Etcd rounds down what is left.
-func (l Lifetime) age() time.Duration { return max(0, l.Granted-l.Left-time.Second) }
-
-// Silent reports whether the client is late. It renews the lease in each third of the TTL, unless
-// it has died, stands still or is cut off.
-func (l Lifetime) Silent() bool { return l.age() > l.Granted/2 }
+// Silent reports whether the holder is overdue. It sends a keepalive every third of the TTL, unless
+// it has crashed, is paused, or cannot reach etcd.
+func (l Lifetime) Silent() bool { return l.Age > l.Granted/2 }
 
 func (l Lifetime) String() string {
-	if l.Silent() {
-		return "silent " + show.Duration(l.age())
+	switch {
+	case l.Silent():
+		return "silent " + show.Duration(l.Age)
+	case l.Reset:
+		return "unknown"
 	}
-	return show.Duration(l.age()) + " ago"
+	return show.Duration(l.Age) + " ago"
 }
 
 const (
-	leasesWithin = 2 * time.Second // the time for the reads of all leases
+	leasesWithin = 2 * time.Second // bounds the reads of all leases together
 	leasesAtOnce = 8
 )
 
-// LifetimesOf reads the leases of holders. It leaves out those for which etcd does not answer in
-// time.
-func LifetimesOf(ctx context.Context, etcd *clientv3.Client, held []Holder) map[int64]Lifetime {
-	ctx, cancel := context.WithTimeout(ctx, leasesWithin)
-	defer cancel()
-	var ids []int64
-	for _, h := range held {
-		if h.Lease != 0 && !slices.Contains(ids, h.Lease) {
+// A Tracker follows other clients' leases over successive reads. A new etcd leader resets every
+// lease, so a later expiry proves a keepalive only if there was no election between the two reads.
+// The zero value is ready to use. A Tracker is not safe for concurrent use.
+type Tracker struct {
+	term    uint64    // at the end of the last read
+	elected time.Time // when the term last changed
+	leases  map[int64]history
+}
+
+// A history is the last Lifetime of a lease, and what the next read is compared with.
+type history struct {
+	Lifetime
+	read    time.Time
+	term    uint64    // in which expires was observed; 0 if it is not reliable
+	expires time.Time // without a keepalive or an election, the lease expires before this time
+}
+
+// A sample is one response about a lease.
+type sample struct {
+	granted, left  time.Duration
+	sent, received time.Time
+	err            error
+}
+
+// Read returns the lifetimes of leases, omitting those that etcd doesn't report in time. It ends
+// with a linearizable read of key, which reveals any election, and returns the error of that read.
+func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids []int64) (map[int64]Lifetime, error) {
+	before := client.Term()
+	samples := make([]sample, len(ids))
+	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leasesWithin)}
+	syncutil.For(len(ids), leasesAtOnce, func(i int) {
+		s := &samples[i]
+		s.sent = time.Now()
+		s.granted, s.left, s.err = client.TimeToLive(limit, ids[i])
+		s.received = time.Now()
+	})
+	if err := client.Readable(client.Within(ctx), key, false); err != nil {
+		return nil, err
+	}
+	term := client.Term()
+	if term != cmp.Or(t.term, before) {
+		t.elected = time.Now()
+	}
+	if t.term = term; term != before {
+		term = 0 // the samples may come from either leader
+	}
+	lifetimes, leases := make(map[int64]Lifetime, len(ids)), make(map[int64]history, len(ids))
+	for i, id := range ids {
+		leases[id] = t.leases[id]
+		if samples[i].err == nil {
+			leases[id] = leases[id].next(samples[i], term, t.elected)
+			lifetimes[id] = leases[id].Lifetime
+		}
+	}
+	t.leases = leases
+	return lifetimes, nil
+}
+
+// next returns the history after a sample that was taken in a term, or in an unknown one if term is
+// 0. elected is when the last election was noticed.
+func (h history) next(s sample, term uint64, elected time.Time) history {
+	if s.granted == 0 {
+		return history{}
+	}
+	n := history{Lifetime: Lifetime{Granted: s.granted, Left: s.left, Age: max(0, s.granted-s.left-time.Second)}, read: s.received}
+	if s.left <= s.granted { // a leader that is still taking over reports centuries
+		n.term, n.expires = term, s.received.Add(s.left+time.Second)
+	}
+	switch {
+	case n.term == 0 || n.term != h.term:
+		n.Reset = h.Granted != 0 || s.left >= s.granted || s.sent.Sub(elected) < s.granted
+	case s.sent.Add(s.left).After(h.expires):
+		n.Renewed = true
+	default:
+		n.Reset, n.Renewed = h.Reset, h.Renewed
+		if h.expires.Before(n.expires) {
+			n.expires = h.expires
+		}
+	}
+	if n.Reset && h.Silent() { // an election doesn't revive a holder
+		n.Age = h.Age + n.read.Sub(h.read)
+	}
+	return n
+}
+
+// LeasesOf returns the distinct leases of holders.
+func LeasesOf(holders []Holder) (ids []int64) {
+	for _, h := range holders {
+		if h.Lease != 0 {
 			ids = append(ids, h.Lease)
 		}
 	}
-	found := make([]Lifetime, len(ids))
-	syncutil.For(len(ids), leasesAtOnce, func(i int) {
-		if resp, err := etcd.TimeToLive(ctx, clientv3.LeaseID(ids[i])); err == nil && resp.TTL >= 0 {
-			found[i] = Lifetime{time.Duration(resp.GrantedTTL) * time.Second, time.Duration(resp.TTL) * time.Second}
-		}
-	})
-	all := map[int64]Lifetime{}
-	for i, id := range ids {
-		if found[i].Granted > 0 {
-			all[id] = found[i]
-		}
-	}
-	return all
+	slices.Sort(ids)
+	return slices.Compact(ids)
 }

@@ -8,16 +8,16 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
 // A poller reads keys and leases for a view, one thing at a time.
 type poller struct {
-	etcd    *clientv3.Client
-	client  *cluster.Client
+	conn    *connect.Conn
+	tracker state.Tracker // used by the read that is under way
 	prefix  string
 	ctx     context.Context
 	end     context.CancelFunc
@@ -25,13 +25,13 @@ type poller struct {
 	answers chan answer
 
 	// These fields belong to the goroutine that calls the methods.
-	busy    bool            // an answer will come
-	reading bool            // it has all keys
-	missed  bool            // the watch may have missed a change
-	rest    time.Time       // no read of all keys begins before
-	fresh   time.Time       // no update of the view begins before
-	asked   time.Time       // when the last read of leases began
-	later   []cluster.Event // changes during a read of all keys
+	busy    bool         // an answer will come
+	reading bool         // it has all keys
+	missed  bool         // the watch may have missed a change
+	rest    time.Time    // no read of all keys begins before
+	fresh   time.Time    // no update of the view begins before
+	asked   time.Time    // when the last read of leases began
+	later   []etcd.Event // changes during a read of all keys
 }
 
 // An answer is the result of one read.
@@ -42,8 +42,8 @@ type answer struct {
 	err    error
 }
 
-func newPoller(etcd *clientv3.Client, client *cluster.Client, prefix string) *poller {
-	p := &poller{etcd: etcd, client: client, prefix: prefix, answers: make(chan answer, 1)}
+func newPoller(c *connect.Conn, prefix string) *poller {
+	p := &poller{conn: c, prefix: prefix, answers: make(chan answer, 1)}
 	p.ctx, p.end = context.WithCancel(context.Background())
 	return p
 }
@@ -54,7 +54,7 @@ func (p *poller) stop() {
 }
 
 // poll stores changes that the watch has reported, and begins the next read if it is time for one.
-func (p *poller) poll(v *view, changes []cluster.Event) error {
+func (p *poller) poll(v *view, changes []etcd.Event) error {
 	now := time.Now()
 	for _, e := range changes {
 		switch {
@@ -126,15 +126,15 @@ func (p *poller) note(v *view, a answer) error {
 }
 
 func (p *poller) readKeys() answer {
-	k := state.Keyspace{Prefix: p.prefix}
-	err := k.Read(p.ctx, p.client)
-	return answer{kvs: k.KVs, err: err}
+	k, err := state.Read(p.ctx, p.conn, state.Selection{Prefix: p.prefix})
+	if err != nil {
+		return answer{err: err}
+	}
+	return answer{kvs: k.KVs}
 }
 
-// readLeases reads the leases of holders. It also finds out whether etcd answers: the reads of the
-// leases alone may have reached a silent member.
+// readLeases reads the leases of holders, which also shows whether etcd responds.
 func (p *poller) readLeases(held []state.Holder) (a answer) {
-	a.leases = state.LifetimesOf(p.ctx, p.etcd, held)
-	_, _, a.err = p.client.Read(p.client.Within(p.ctx), p.prefix+"\x00")
+	a.leases, a.err = p.tracker.Read(p.ctx, p.conn.Etcd, p.prefix+"\x00", state.LeasesOf(held))
 	return a
 }

@@ -14,7 +14,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
@@ -35,8 +35,7 @@ func Run(settings *connect.Settings, prefix string) error {
 		return err
 	}
 	defer c.Close()
-	client, stop := c.Reader()
-	defer stop()
+	defer c.Etcd.Await()()
 	v := newView(prefix)
 	signals := make(chan os.Signal, 16)
 	signal.Notify(signals, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGTSTP, unix.SIGWINCH)
@@ -51,10 +50,10 @@ func Run(settings *connect.Settings, prefix string) error {
 		}
 	}()
 
-	changes := syncutil.NewMailbox[cluster.Event]()
-	defer client.Watch(prefix, cluster.WatchOptions{Prefix: true}, changes.Add).Close()
+	changes := syncutil.NewMailbox[etcd.Event]()
+	defer c.Etcd.Watch(prefix, etcd.WatchOptions{Prefix: true}, changes.Add).Close()
 	opened := changes.Added // later a frame has the changes of a second
-	p := newPoller(c.Etcd, client, prefix)
+	p := newPoller(c, prefix)
 	defer p.stop()
 	ticks := time.NewTicker(frameInterval)
 	defer ticks.Stop()

@@ -11,11 +11,10 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
@@ -73,7 +72,7 @@ func (r *row) add(h state.Holder) {
 }
 
 func newView(prefix string) *view {
-	return &view{keys: state.Keyspace{Prefix: prefix}, began: map[string]beginning{}, leases: map[int64]state.Lifetime{}}
+	return &view{keys: state.Keyspace{Selection: state.Selection{Prefix: prefix}}, began: map[string]beginning{}, leases: map[int64]state.Lifetime{}}
 }
 
 // read replaces all keys.
@@ -96,15 +95,15 @@ func (v *view) answered(err error, now time.Time) {
 		return
 	}
 	v.trouble = "etcd does not answer"
-	if last := cluster.LastAttempt(err); last != nil {
+	if last := etcd.LastAttempt(err); last != nil {
 		v.trouble += ": " + show.Text(last.Error())
 	}
 }
 
 // apply stores a change that a watch reports.
-func (v *view) apply(e cluster.Event, now time.Time) {
+func (v *view) apply(e etcd.Event, now time.Time) {
 	key := string(e.KV.Key)
-	v.keys.Changed(e)
+	v.keys.Apply(e)
 	v.changed = true
 	if kv := v.keys.KVs[key]; kv == nil {
 		delete(v.began, key)
@@ -119,11 +118,11 @@ func (v *view) apply(e cluster.Event, now time.Time) {
 func (v *view) update() {
 	v.changed, v.rows = false, nil
 	runs := map[string]job.Run{}
-	for _, r := range v.keys.FinishedRuns() {
+	for _, r := range v.keys.Runs() {
 		runs[r.Job] = r
 	}
-	for _, h := range state.AsShown(v.keys.Holders()) {
-		if n := len(v.rows); h.RWName != "" && n > 0 && v.rows[n-1].RWName == h.RWName {
+	for _, h := range v.keys.Holders() {
+		if n := len(v.rows); h.RWLock != "" && n > 0 && v.rows[n-1].RWLock == h.RWLock {
 			v.rows[n-1].add(h)
 			continue
 		}
@@ -131,7 +130,7 @@ func (v *view) update() {
 		delete(runs, h.Label())
 	}
 	for _, run := range runs {
-		v.rows = append(v.rows, row{Holder: state.Holder{Holder: locker.Holder{Name: run.Job}}, last: run})
+		v.rows = append(v.rows, row{Holder: state.Holder{Holder: keys.Holder{Name: run.Job}}, last: run})
 	}
 	slices.SortFunc(v.rows, func(a, b row) int {
 		if a.isLock() != b.isLock() {
@@ -152,14 +151,14 @@ var titles = []string{"NAME", "HOLDER", "HELD", "WAITING", "RENEWED", "LAST FINI
 func (v *view) cells(r row, now time.Time) []string {
 	cells := []string{show.Word(r.Label()), "", "", "", "", ""}
 	switch {
-	case state.IsPlain(r.Holder.Holder):
+	case r.IsPlain():
 		cells[1], cells[4] = "a key without a lease: "+r.String(), "never"
 	case r.Token != 0:
 		cells[1], cells[2] = r.String(), v.began[r.Name].ago(now)
 		if r.others > 0 {
 			cells[1] = fmt.Sprintf("%d readers: %s", r.others+1, show.Text(r.Value))
 		}
-		if l, ok := v.leases[r.Lease]; ok {
+		if l := v.leases[r.Lease]; l.Granted > 0 {
 			cells[4] = l.String()
 		}
 	}

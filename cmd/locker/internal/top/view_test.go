@@ -17,7 +17,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
-	cluster "github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
 var control = regexp.MustCompile(`\x1b\[(\d*)([A-Z])`)
@@ -77,11 +77,11 @@ func TestView(t *testing.T) {
 		put("catalog/.rw/reader/1", "r1", 4, 0xf1), put("catalog/.rw/reader/2", "r2", 5, 0xf2),
 		put("old/.once", "2026-05-01T00:00:00Z", 2, 0), put("mail/.once", "1970-01-01T00:00:00.000000052Z", 1, 0), put("other", "program", 1, 0),
 	), began)
-	v.apply(cluster.Event{KV: put("fresh", "f", 11, 0xf)}, began.Add(time.Minute))
-	v.apply(cluster.Event{KV: put("new", "", 12, 0), Deleted: true}, began.Add(time.Minute))
-	v.apply(cluster.Event{KV: put("old", "late event", 2, 0xb)}, began.Add(time.Minute))
+	v.apply(etcd.Event{KV: put("fresh", "f", 11, 0xf)}, began.Add(time.Minute))
+	v.apply(etcd.Event{KV: put("new", "", 12, 0), Deleted: true}, began.Add(time.Minute))
+	v.apply(etcd.Event{KV: put("old", "late event", 2, 0xb)}, began.Add(time.Minute))
 	v.update()
-	v.leases = map[int64]state.Lifetime{0xa: {Granted: 15 * time.Second, Left: 12 * time.Second}, 0xb: {Granted: 15 * time.Second, Left: 3 * time.Second}}
+	v.leases = map[int64]state.Lifetime{0xa: {Granted: 15 * time.Second, Age: 2 * time.Second}, 0xb: {Granted: 15 * time.Second, Age: 11 * time.Second}}
 	v.answered(nil, began)
 	now := began.Add(3 * time.Minute)
 	require.Equal(t, []string{
@@ -142,7 +142,7 @@ func BenchmarkView(b *testing.B) {
 	v.read(byKey(kvs...), time.Now())
 	v.update()
 	for i := 0; b.Loop(); i++ {
-		v.apply(cluster.Event{KV: put("orders/000001", "x", int64(100000+i), 1)}, time.Now())
+		v.apply(etcd.Event{KV: put("orders/000001", "x", int64(100000+i), 1)}, time.Now())
 		v.update()
 		v.frame(80, 24, time.Now())
 	}
