@@ -112,7 +112,7 @@ func sides(name string, all []keys.Holder) (list []Holder) {
 			continue
 		}
 		waiting += len(h.Waiters) // all are at the door
-		h.Mode = mode
+		h.RWLock, h.Mode = name, mode
 		list = append(list, Holder{Holder: h, Waiting: waiting})
 	}
 	slices.SortFunc(list, func(a, b Holder) int { return cmp.Compare(a.Token, b.Token) })
