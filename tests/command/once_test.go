@@ -6,10 +6,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // Of several hosts one runs a job for a tick, also if the others come later. A run that fails
@@ -57,8 +58,8 @@ func TestOnce_Number(t *testing.T) {
 		{"2024-05-01", "runs\n"},
 		{"9", "runs\n"},
 		{"10", "runs\n"},
-		{"9", "locker: " + name + " was run for 10 already, which is later than 9; to run it again: locker release -force \"" + name + "/.once\"\n"},
-		{"10", "locker: " + name + " was run for 10 already; to run it again: locker release -force \"" + name + "/.once\"\n"},
+		{"9", "locker: " + name + " was run for 10 already, which is later than 9; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
+		{"10", "locker: " + name + " was run for 10 already; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
 		{"2024-05-01", "runs\n"},
 	} {
 		p := start(t, machines, "run", "-verbose", "-once", c.tick, name, "--", "echo", "runs")
@@ -227,7 +228,7 @@ func TestOnce_Every(t *testing.T) {
 	require.Zero(t, again.status(t))
 	if began.YearDay() == time.Now().YearDay() {
 		require.Equal(t, 1, ran)
-		require.Contains(t, again.all(t), "to run it again: locker release -force "+name+"/.once")
+		require.Contains(t, again.all(t), "to run it again: "+forceRelease()+name+"/.once")
 	}
 }
 
@@ -243,7 +244,7 @@ func TestOnce_ForeignKey(t *testing.T) {
 		require.Equal(t, 70, p.status(t))
 		require.Contains(t, p.all(t), name+"/.once")
 		if value != "mine" {
-			require.Contains(t, p.all(t), "lets the job run again: locker release -force "+name+"/.once")
+			require.Contains(t, p.all(t), "lets the job run again: "+forceRelease()+name+"/.once")
 		}
 		require.NotContains(t, p.all(t), "runs")
 	}
@@ -253,4 +254,9 @@ func TestOnce_ForeignKey(t *testing.T) {
 func forget(t *testing.T, name string) {
 	_, err := etcdtest.Connect(t, machines).Delete(context.Background(), name+"/.once", clientv3.WithPrefix())
 	require.NoError(t, err)
+}
+
+// forceRelease returns the start of the command that locker prints for deleting a key.
+func forceRelease() string {
+	return "locker release -force -endpoints " + strings.Join(machines, ",") + " "
 }

@@ -35,10 +35,8 @@ func (c *Settings) NewConn(locks locker.Client) *Conn { return &Conn{c, locks, e
 // Connect opens a connection that lasts until ctx is done. The caller must close it before that.
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
 	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
-	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout)), Username: c.user, Password: c.password}
-	if name, password, ok := strings.Cut(c.user, ":"); ok && c.password == "" {
-		config.Username, config.Password = name, password
-	}
+	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout))}
+	config.Username, config.Password = c.credentials()
 	if config.Username != "" && config.Password == "" {
 		return nil, exit.Usagef("user %q needs a password: --user NAME:PASSWORD, or ETCDCTL_PASSWORD", config.Username)
 	}

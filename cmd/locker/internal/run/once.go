@@ -30,7 +30,7 @@ func (h *held) runOnce(o Options, run func() error) error {
 	}
 	if job.IsNumber(o.tick) == job.IsNumber(h.last.Tick) && !o.tick.After(h.last.Tick) {
 		if later := o.laterThan(h.last.Tick); later != "" || o.talks() {
-			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.last.Tick), later, forgetting(keys.Tick(o.names[0])))
+			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.last.Tick), later, h.forgetting(o.names[0]))
 		}
 		return nil
 	}
@@ -111,10 +111,10 @@ func (h *held) finished(ctx context.Context, o Options) (last job.Run, err error
 	last, err = state.LastRun(ctx, h.Conn, o.names[0])
 	if err == nil && time.Until(last.Tick) > keys.MaxAhead {
 		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s was run for %s, which is more than an hour ahead of the clock of this host. "+
-			"If this clock is right, another one was wrong, and this command lets the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), forgetting(keys.Tick(o.names[0])))}
+			"If this clock is right, another one was wrong, and this command lets the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.forgetting(o.names[0]))}
 	}
 	return last, err
 }
 
 // forgetting returns the command that deletes the last finished tick.
-func forgetting(key string) string { return "locker release -force " + show.Word(key) }
+func (h *held) forgetting(job string) string { return h.Command("release -force", keys.Tick(job)) }

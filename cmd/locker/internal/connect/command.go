@@ -1,0 +1,64 @@
+package connect
+
+import (
+	"cmp"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+)
+
+// Command returns a command line for a person to paste, such as "locker list -endpoints a:1 NAME".
+// It spells out the cluster, because the shell that runs it may have another default, but it never
+// contains the password. subcommand may include flags.
+func (c *Settings) Command(subcommand, name string) string {
+	words := []string{"locker", subcommand, "-endpoints", show.Word(cmp.Or(string(c.endpoints), defaultEndpoints))}
+	for _, file := range [][2]string{{"-cacert", c.cacert}, {"-cert", c.cert}, {"-key", c.key}} {
+		if path, err := filepath.Abs(file[1]); file[1] != "" && err == nil {
+			words = append(words, file[0], show.Word(path))
+		}
+	}
+	if !c.insecure {
+		words = append(words, "-insecure-transport=false")
+	}
+	if c.skipVerify {
+		words = append(words, "-insecure-skip-tls-verify")
+	}
+	if user, _ := splitUser(c.user, c.password); user != "" {
+		words = append(words, "-user", show.Word(user))
+	}
+	if strings.HasPrefix(name, "-") {
+		words = append(words, "--")
+	}
+	return strings.Join(append(words, show.Word(name)), " ")
+}
+
+// credentials returns the user and the password to log in with. A user who is named without a
+// password, as in [Settings.Command], gets the one that ETCDCTL_USER has for that user, or that the
+// configuration file has for that user on the same endpoints.
+func (c *Settings) credentials() (user, password string) {
+	if user, password = splitUser(c.user, c.password); user == "" || password != "" {
+		return user, password
+	}
+	if name, password := splitUser(os.Getenv("ETCDCTL_USER"), ""); name == user && password != "" {
+		return user, password
+	}
+	file, err := readConfig()
+	var stored endpoints
+	if err != nil || stored.Set(cmp.Or(file.variables["ETCDCTL_ENDPOINTS"], defaultEndpoints)) != nil || stored != cmp.Or(c.endpoints, defaultEndpoints) {
+		return user, ""
+	}
+	if name, password := splitUser(file.variables["ETCDCTL_USER"], file.variables["ETCDCTL_PASSWORD"]); name == user {
+		return user, password
+	}
+	return user, ""
+}
+
+// splitUser splits NAME:PASSWORD, unless the password is given separately.
+func splitUser(user, password string) (string, string) {
+	if password == "" {
+		user, password, _ = strings.Cut(user, ":")
+	}
+	return user, password
+}

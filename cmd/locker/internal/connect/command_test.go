@@ -1,0 +1,71 @@
+package connect
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
+)
+
+// resolve returns the settings and the remaining arguments of a command line.
+func resolve(t *testing.T, args []string, env map[string]string, file string) (*Settings, []string) {
+	path := filepath.Join(t.TempDir(), "locker.conf")
+	require.NoError(t, os.WriteFile(path, []byte(file), 0o600))
+	t.Setenv(configVariable, path)
+	for _, name := range []string{"ETCDCTL_ENDPOINTS", "ETCDCTL_USER", "ETCDCTL_PASSWORD"} {
+		t.Setenv(name, env[name])
+	}
+	c := new(Settings)
+	flags := c.Flags()
+	require.NoError(t, flags.Parse(args))
+	require.NoError(t, c.Complete())
+	return c, flags.Args()
+}
+
+// A printed command addresses the same cluster wherever it is pasted, and has no password. Pasted
+// where it was printed, it logs in as before unless the password was on the command line.
+func TestCommand(t *testing.T) {
+	const production = "ETCDCTL_ENDPOINTS=production:1\nETCDCTL_USER=ops:production-secret"
+	for what, test := range map[string]struct {
+		args     string
+		env      map[string]string
+		file     string
+		password string // of the pasted command
+	}{
+		"the default":           {},
+		"a flag":                {args: "-endpoints staging:1,[::1]:2", file: production},
+		"a password in a flag":  {args: "-endpoints staging:1 -user ops:secret", file: production},
+		"a separate password":   {args: "-endpoints staging:1 -user ops -password secret"},
+		"another user":          {args: "-user dev:secret", file: production},
+		"TLS":                   {args: "-endpoints staging:1 -cacert /ca -cert /c -key /k -insecure-transport=false -insecure-skip-tls-verify"},
+		"variables":             {env: map[string]string{"ETCDCTL_ENDPOINTS": "staging:1", "ETCDCTL_USER": "ops:secret"}, password: "secret"},
+		"a password variable":   {env: map[string]string{"ETCDCTL_USER": "a:b", "ETCDCTL_PASSWORD": "secret"}, password: "secret"},
+		"the file":              {file: production, password: "production-secret"},
+		"a file with two lines": {file: "ETCDCTL_USER=ops\nETCDCTL_PASSWORD=secret", password: "secret"},
+	} {
+		t.Run(what, func(t *testing.T) {
+			const name = "-force $(id)"
+			c, _ := resolve(t, strings.Fields(test.args), test.env, test.file)
+			user, _ := c.credentials()
+			line := c.Command("list", name)
+			require.NotContains(t, line, "secret")
+			args := shelltest.Expand(t, "sh", []string{strings.TrimPrefix(line, "locker list ")})
+
+			pasted, rest := resolve(t, args, test.env, test.file)
+			require.Equal(t, []string{name}, rest)
+			pastedUser, password := pasted.credentials()
+			require.Equal(t, []string{user, test.password}, []string{pastedUser, password})
+			require.Equal(t, []any{c.cacert, c.cert, c.key, c.insecure, c.skipVerify}, []any{pasted.cacert, pasted.cert, pasted.key, pasted.insecure, pasted.skipVerify})
+
+			elsewhere, _ := resolve(t, args, map[string]string{"ETCDCTL_ENDPOINTS": "other:1"}, "ETCDCTL_ENDPOINTS=other:2")
+			if c.endpoints == "" {
+				c.endpoints = defaultEndpoints
+			}
+			require.Equal(t, c.endpoints, elsewhere.endpoints)
+		})
+	}
+}
