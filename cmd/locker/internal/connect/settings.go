@@ -3,6 +3,7 @@
 package connect
 
 import (
+	"errors"
 	"flag"
 	"fmt"
 	"net"
@@ -36,8 +37,11 @@ func (e *endpoints) String() string { return string(*e) }
 func (e *endpoints) Set(text string) error {
 	all := strings.Split(strings.TrimSuffix(strings.TrimSpace(text), ","), ",") // etcdctl ignores a comma at the end
 	for i := range all {
-		all[i] = strings.TrimSpace(all[i])
-		if err := checkEndpoint(all[i]); err != nil {
+		var err error
+		if all[i], err = parseEndpoint(strings.TrimSpace(all[i])); err != nil {
+			if strings.Contains(text, "@") { // err may quote a password
+				return errCredentials
+			}
 			return err
 		}
 	}
@@ -45,15 +49,18 @@ func (e *endpoints) Set(text string) error {
 	return nil
 }
 
-func checkEndpoint(endpoint string) error {
+var errCredentials = errors.New("an endpoint must not contain credentials; use --user or ETCDCTL_USER")
+
+// parseEndpoint validates an endpoint and returns it in a form that the etcd client can dial.
+func parseEndpoint(endpoint string) (string, error) {
 	scheme, address, hasScheme := strings.Cut(endpoint, "://")
 	switch {
 	case scheme == "unix", scheme == "unixs", strings.HasPrefix(endpoint, "unix:"), strings.HasPrefix(endpoint, "unixs:"):
-		return nil
+		return endpoint, nil
 	case !hasScheme:
 		address = endpoint
 	case scheme != "http" && scheme != "https":
-		return fmt.Errorf("%q has an unknown scheme", endpoint)
+		return "", fmt.Errorf("%q has an unknown scheme", endpoint)
 	}
 	address, _, _ = strings.Cut(address, "/")
 	_, port, err := net.SplitHostPort(address)
@@ -61,9 +68,12 @@ func checkEndpoint(endpoint string) error {
 		_, err = net.LookupPort("tcp", port)
 	}
 	if err != nil || port == "" {
-		return fmt.Errorf("%q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
+		return "", fmt.Errorf("%q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
 	}
-	return nil
+	if !hasScheme { // the client ignores the path of a URL, but would take this one for part of the port
+		return address, nil
+	}
+	return endpoint, nil
 }
 
 // Flags returns flags that set c. Their defaults are its present values.
@@ -126,7 +136,9 @@ func (c *Settings) setFrom(variable func(name string) string, source string) (er
 	c.Flags().VisitAll(func(f *flag.Flag) {
 		name := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
 		if value := variable(name); value != "" && !c.given[f.Name] && err == nil {
-			if e := f.Value.Set(value); e != nil {
+			if e := f.Value.Set(value); errors.Is(e, errCredentials) {
+				err = exit.Usagef("%s%s: %v", source, name, e)
+			} else if e != nil {
 				err = exit.Usagef("%s%s=%q: %v", source, name, value, e)
 			}
 		}
