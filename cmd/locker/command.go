@@ -162,9 +162,9 @@ func indented(text string) string {
 }
 
 const connectionHelp = `ENVIRONMENT
-  Each flag of the connection has a variable, as for etcdctl: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY,
-  ETCDCTL_USER, ETCDCTL_PASSWORD and so on. A flag overrides its variable. If neither names endpoints, /etc/locker.conf may
-  have these variables.
+  Each connection flag has an environment variable, as in etcdctl: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT,
+  ETCDCTL_KEY, ETCDCTL_USER, ETCDCTL_PASSWORD and so on. A flag overrides its variable. If neither sets the endpoints, locker
+  reads these variables as NAME=VALUE lines from /etc/locker.conf, or from the file that LOCKER_CONFIG names.
 `
 
 const statusHelp = `EXIT STATUS

@@ -9,62 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
-	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
 )
-
-// What the file accepts means the same to a shell, and so do its quotes.
-func TestParseConfig_Shell(t *testing.T) {
-	var values, parsed []string
-	for _, text := range shelltest.RandomTexts(20000) {
-		for _, value := range []string{text, "'" + text + "'", `"` + text + `"`} {
-			if variables, err := parseConfig("A=" + value); err == nil && !strings.Contains(text, "\n") {
-				values, parsed = append(values, strings.TrimSpace(value)), append(parsed, variables["A"])
-			}
-		}
-	}
-	require.Greater(t, len(values), 10000)
-	script := []string{`""`}
-	for i := range values {
-		if values[i] == "" {
-			values[i] = `""`
-		}
-	}
-	require.Equal(t, parsed, shelltest.Expand(t, "bash", append(script, values...))[1:])
-}
-
-func FuzzParseConfig(f *testing.F) {
-	f.Add("# comment\nETCDCTL_ENDPOINTS=a:1,b:2\r\n\nETCDCTL_USER='a:b'")
-	f.Fuzz(func(t *testing.T, text string) {
-		variables, err := parseConfig(text)
-		require.True(t, err == nil || variables == nil)
-		for name, value := range variables {
-			require.True(t, isVariable(name))
-			require.NotContains(t, value, "\n")
-		}
-	})
-}
-
-func TestParseConfig(t *testing.T) {
-	variables, err := parseConfig("\n# A='\n A=b \r\nEMPTY=\nB=\"it's \\$5\"\nA=c:2379,http://d:1")
-	require.NoError(t, err)
-	require.Equal(t, map[string]string{"A": "c:2379,http://d:1", "EMPTY": "", "B": "it's $5"}, variables)
-	for text, want := range map[string]string{
-		"A=b\nB":                 "line 2 is not like NAME=VALUE",
-		"export A=b":             "line 1 is not like NAME=VALUE",
-		"1A=b":                   "line 1 is not like NAME=VALUE",
-		"=b":                     "line 1 is not like NAME=VALUE",
-		"A=b c":                  "line 1: write the value of A in single quotes",
-		"A=$(id)":                "single quotes",
-		"A='it's'":               "single quotes",
-		`A="` + "`secret`" + `"`: "single quotes",
-		`A="b\"`:                 "single quotes",
-		"A='":                    "single quotes",
-	} {
-		_, err := parseConfig(text)
-		require.ErrorContains(t, err, want, text)
-		require.NotContains(t, err.Error(), "secret")
-	}
-}
 
 // A flag overrides its variable, and both override the file, even if they are wrong. The password
 // of the file goes only to the endpoints of the file.

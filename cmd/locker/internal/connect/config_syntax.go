@@ -1,0 +1,93 @@
+package connect
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+)
+
+// An assignment is a NAME=VALUE line of the configuration file.
+type assignment struct {
+	line        int
+	name, value string
+}
+
+var (
+	assignmentLine = regexp.MustCompile(`^(?:export[ \t]+)?([A-Za-z_]\w*)[ \t]*=(.*)$`)
+	exportLine     = regexp.MustCompile(`^export(?:[ \t]+[A-Za-z_]\w*)+(?:[ \t]+#.*)?$`)
+	commentStart   = regexp.MustCompile(`[ \t]+#`)
+)
+
+// parseConfig parses NAME=VALUE lines. It tolerates what editors and shell profiles add: a byte
+// order mark, CRLF, export, spaces around = and trailing comments. Values that a shell would expand
+// are rejected. Errors never quote a value or a malformed line, which may contain a password.
+func parseConfig(text string) (assignments []assignment, err error) {
+	if strings.HasPrefix(text, "\xff\xfe") || strings.HasPrefix(text, "\xfe\xff") || strings.IndexByte(text, 0) == 0 || strings.IndexByte(text, 0) == 1 {
+		return nil, errors.New("the file is encoded as UTF-16; save it as UTF-8")
+	}
+	number := 0
+	for line := range strings.Lines(text) {
+		number++
+		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff")) // on any line, since files get concatenated
+		if line == "" || line[0] == '#' || exportLine.MatchString(line) {
+			continue
+		}
+		match := assignmentLine.FindStringSubmatch(line)
+		if match == nil || match[2] == "=" { // a line that ends in == may be a base64 password
+			return nil, fmt.Errorf("line %d is not of the form NAME=VALUE", number)
+		}
+		value, ok := parseValue(match[2])
+		if !ok {
+			return nil, fmt.Errorf("line %d: write the value of %s in single quotes; if it contains one, use double quotes and put \\ before each of \"\\$`", number, match[1])
+		}
+		assignments = append(assignments, assignment{number, match[1], value})
+	}
+	return assignments, nil
+}
+
+// parseValue parses the text after the equals sign. As in a shell, # starts a comment only after a
+// space and outside quotes.
+func parseValue(text string) (value string, ok bool) {
+	if value, ok = unquote(strings.TrimLeft(text, " \t")); ok {
+		return value, true
+	}
+	for _, at := range commentStart.FindAllStringIndex(text, -1) {
+		before, comment := strings.TrimLeft(text[:at[0]], " \t"), text[at[1]:]
+		if before == "" && comment != "" && comment[0] != ' ' {
+			break // in "NAME = #abc", #abc may be the value
+		}
+		if value, ok = unquote(before); ok {
+			return value, true
+		}
+	}
+	return "", false
+}
+
+// unquote returns the text of a value. ok is false if the value needs other quotes.
+func unquote(value string) (text string, ok bool) {
+	if value == "" || show.IsWord(value) {
+		return value, true
+	}
+	quote, last := value[0], len(value)-1
+	if last == 0 || value[last] != quote || quote != '\'' && quote != '"' {
+		return "", false
+	}
+	value = value[1:last]
+	if quote == '\'' {
+		return value, !strings.Contains(value, "'")
+	}
+	const special = "\"\\$`" // a backslash before any other character is an ordinary one
+	var b strings.Builder
+	for i := 0; i < len(value); i++ {
+		if value[i] == '\\' && i+1 < len(value) && strings.IndexByte(special, value[i+1]) >= 0 {
+			i++
+		} else if value[i] != '\\' && strings.IndexByte(special, value[i]) >= 0 || i+1 == len(value) && value[i] == '\\' {
+			return "", false
+		}
+		b.WriteByte(value[i])
+	}
+	return b.String(), true
+}

@@ -1,0 +1,103 @@
+package connect
+
+import (
+	"encoding/binary"
+	"strings"
+	"testing"
+	"unicode/utf16"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
+)
+
+func TestParseConfig(t *testing.T) {
+	assignments, err := parseConfig("\n# A='\n A=b \r\nEMPTY=\nB=\"it's \\$5\"\nexport=1\nA=c:2379,http://d:1")
+	require.NoError(t, err)
+	require.Equal(t, []assignment{{3, "A", "b"}, {4, "EMPTY", ""}, {5, "B", "it's $5"}, {6, "export", "1"}, {7, "A", "c:2379,http://d:1"}}, assignments)
+
+	for text, want := range map[string]string{
+		"\ufeffA=b":                  "b",
+		"\ufeff# comment\r\nA=b\r\n": "b",
+		"# one\n\ufeff# two\nA=b":    "b",
+		"export A=b":                 "b",
+		"A=b\nexport A B # comment":  "b",
+		"export\tA\t=\t'b'\t#c":      "b",
+		"A = b":                      "b",
+		"A=b # it's $5":              "b",
+		"A='b' # 'c'":                "b",
+		"A=a#b":                      "a#b",
+		"A=a#b #c":                   "a#b",
+		"A='a # b'":                  "a # b",
+		`A="a \" # b" # c`:           `a " # b`,
+		"A=' b '":                    " b ",
+		"A= # comment":               "",
+	} {
+		assignments, err := parseConfig(text)
+		require.NoError(t, err, text)
+		require.Len(t, assignments, 1, text)
+		require.Equal(t, "A="+want, assignments[0].name+"="+assignments[0].value, text)
+	}
+}
+
+func TestParseConfig_Errors(t *testing.T) {
+	for want, texts := range map[string][]string{
+		"line 2 is not of the form NAME=VALUE": {"A=b\nsecret", "\n1A=secret", "\n=secret", "\nA: secret", "\nset A=secret", "A=\nsecret=="},
+		"line 1: write the value of A in single quotes": {
+			"A=secret c", "A=$(secret)", "A='secret's'", "A=\"`secret`\"", `A="secret\"`, "A='", "A='secret # c",
+			"A=#secret", "A = #secret", "A='secret'#c", "export A=b B=secret",
+		},
+	} {
+		for _, text := range texts {
+			_, err := parseConfig(text)
+			require.ErrorContains(t, err, want, text)
+			require.NotContains(t, err.Error(), "secret")
+		}
+	}
+}
+
+func TestParseConfig_UTF16(t *testing.T) {
+	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
+		for _, text := range []string{"\ufeffA=b\r\n", "A=b\r\n", "# comment"} {
+			encoded, err := binary.Append(nil, order, utf16.Encode([]rune(text)))
+			require.NoError(t, err)
+			_, err = parseConfig(string(encoded))
+			require.ErrorContains(t, err, "UTF-16")
+		}
+	}
+}
+
+// Every accepted value means the same to a shell, and no tolerated decoration changes it.
+func TestParseConfig_Shell(t *testing.T) {
+	var words, parsed []string
+	for _, text := range shelltest.RandomTexts(20000) {
+		for _, word := range []string{text, "'" + text + "'", `"` + text + `"`} {
+			value, ok := unquote(word)
+			if !ok || strings.Contains(text, "\n") {
+				continue
+			}
+			words, parsed = append(words, word), append(parsed, value)
+			for _, line := range []string{"A=" + word, "\ufeffexport A = " + word + " # " + text + "\r\n"} {
+				assignments, err := parseConfig(line)
+				require.NoError(t, err, line)
+				require.Equal(t, []assignment{{1, "A", value}}, assignments, line)
+			}
+		}
+	}
+	require.Greater(t, len(words), 10000)
+	require.Equal(t, parsed, shelltest.Expand(t, "bash", words))
+}
+
+func FuzzParseConfig(f *testing.F) {
+	f.Add("# comment\nETCDCTL_ENDPOINTS=a:1,b:2\r\n\nETCDCTL_USER='a:b'")
+	f.Add("\ufeffexport A = \"b # c\" # d\nexport A")
+	f.Fuzz(func(t *testing.T, text string) {
+		assignments, err := parseConfig(text)
+		require.True(t, err == nil || assignments == nil)
+		for _, a := range assignments {
+			require.Regexp(t, `^[A-Za-z_]\w*$`, a.name)
+			require.Contains(t, strings.Split(text, "\n")[a.line-1], a.name)
+			require.NotContains(t, a.value, "\n")
+		}
+	})
+}
