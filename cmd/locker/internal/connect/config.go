@@ -47,6 +47,11 @@ func readConfig() (c config, err error) {
 	for _, a := range assignments {
 		c.variables[a.name] = a.value
 	}
+	if c.variables["ETCDCTL_ENDPOINTS"] == "" {
+		if err := checkKeys(assignments); err != nil {
+			return c, exit.Usagef("%s: %v", c.path, err)
+		}
+	}
 	hasPassword := c.variables["ETCDCTL_PASSWORD"] != "" || strings.Contains(c.variables["ETCDCTL_USER"], ":")
 	if info, err := file.Stat(); err == nil && hasPassword && info.Mode()&0o004 != 0 && runtime.GOOS != "windows" {
 		return c, exit.Usagef("%s has a password, and all users of this host can read it; to prevent that: chmod o= %[1]s", c.path)

@@ -134,7 +134,7 @@ func (c *Settings) Complete() error {
 
 func (c *Settings) setFrom(variable func(name string) string, source string) (err error) {
 	c.Flags().VisitAll(func(f *flag.Flag) {
-		name := "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
+		name := variableOf(f)
 		if value := variable(name); value != "" && !c.given[f.Name] && err == nil {
 			if e := f.Value.Set(value); errors.Is(e, errCredentials) {
 				err = exit.Usagef("%s%s: %v", source, name, e)
@@ -144,4 +144,9 @@ func (c *Settings) setFrom(variable func(name string) string, source string) (er
 		}
 	})
 	return err
+}
+
+// variableOf returns the name of the environment variable for a connection flag.
+func variableOf(f *flag.Flag) string {
+	return "ETCDCTL_" + strings.ToUpper(strings.ReplaceAll(f.Name, "-", "_"))
 }
