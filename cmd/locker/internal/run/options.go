@@ -8,7 +8,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
@@ -29,6 +28,7 @@ type Options struct {
 	slots             int  // of the semaphore; 0 for locks
 	busy              int  // the exit status if a lock is taken
 	quiet             bool // and nothing is printed then
+	forceNames        bool // skip the checks for a missing -- and for typographic dashes
 	tick              time.Time
 	value             string
 
@@ -49,6 +49,7 @@ func NewOptions(flags *flag.FlagSet) *Options {
 	flags.Func("busy-status", "exit with this `status` if the lock is taken, and print nothing", o.setBusy)
 	flags.BoolVar(&o.verbose, "verbose", false, "say what is waited for, as on a terminal")
 	flags.BoolVar(&o.leave, "leave-running", false, "spare the processes that COMMAND leaves in the background")
+	flags.BoolVar(&o.forceNames, "force-names", false, "accept lock names that look like a mistake, such as ssh HOST")
 	flags.Func("once", "run COMMAND once for this `tick`: a date, a time, or a number that grows", o.setTick)
 	flags.Var(&o.every, "every", "run COMMAND once in each interval of this `time`; 24h is a day on the calendar, 0 means each time")
 	flags.Var(&o.from, "from", "begin the intervals of -every this `time` later, such as 12h for days from noon to noon")
@@ -98,28 +99,6 @@ func (o *Options) denied(text string) error {
 		text = ""
 	}
 	return exit.Failure{Status: o.busy, Text: text}
-}
-
-// split divides the arguments after the flags into names and the command.
-func (o *Options) split(args []string) error {
-	if len(args) > 3 && args[0] == "--" && args[2] == "--" { // more names here may be a command whose lock is an unset variable
-		o.names, o.argv = args[1:2], args[3:]
-		return nil
-	}
-	names, argv := args, []string(nil)
-	if end := slices.Index(args, "--"); end >= 0 {
-		names, argv = args[:end], args[end+1:]
-	}
-	if len(names) == 0 || len(argv) == 0 {
-		return exit.Usagef("run takes the names of locks, then --, then a command; see locker run -h")
-	}
-	for _, name := range names {
-		if strings.HasPrefix(name, "-") {
-			return exit.Usagef("flags come before the names of locks: %s", name)
-		}
-	}
-	o.names, o.argv = names, argv
-	return nil
 }
 
 // complete checks the flags and the arguments, and fills in what was not given.

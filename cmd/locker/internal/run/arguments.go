@@ -1,0 +1,43 @@
+package run
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+)
+
+// split divides the arguments after the flags into lock names and the command.
+func (o *Options) split(args []string) error {
+	// "-- NAME -- COMMAND" accepts any name, but only one: more words could be a command whose lock
+	// name was an unset variable.
+	if len(args) > 3 && args[0] == "--" && args[2] == "--" {
+		o.names, o.argv = args[1:2], args[3:]
+		return nil
+	}
+	names, argv := args, []string(nil)
+	if end := slices.Index(args, "--"); end >= 0 {
+		names, argv = args[:end], args[end+1:]
+	}
+	if i := slices.IndexFunc(names, cli.HasTypographicDash); i >= 0 && !o.forceNames {
+		return exit.Usagef("%s starts with a typographic dash; retype it with - or --, or add -force-names if it is a lock name", show.Text(cli.WithoutValue(names[i])))
+	}
+	if len(names) == 0 || len(argv) == 0 {
+		return exit.Usagef("run takes the names of locks, then --, then a command; see locker run -h")
+	}
+	if program := remoteProgram(names); program != "" && !o.forceNames {
+		return exit.Usagef("missing -- before %s: it would be a lock name, and %s would run on this host; add -force-names if that is intended", show.Text(program), show.Text(argv[0]))
+	}
+	// Unlike the other subcommands, run rejects flags after a name. They may come from a variable
+	// that holds a name, or belong to a command whose -- is missing, and -s or -n would then
+	// silently weaken the lock.
+	for _, name := range names {
+		if strings.HasPrefix(name, "-") {
+			return exit.Usagef("flags come before the lock names: move %s there, or, if it belongs to the command, put -- before the command", show.Text(cli.WithoutValue(name)))
+		}
+	}
+	o.names, o.argv = names, argv
+	return nil
+}

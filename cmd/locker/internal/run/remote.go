@@ -1,0 +1,58 @@
+package run
+
+import (
+	"os/exec"
+	"path"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// remotePrograms maps programs that run a command on another host or in a container to the
+// arguments that they take before a -- of their own. Flags need no pattern, since they are never
+// accepted as lock names.
+var remotePrograms = map[string]*regexp.Regexp{
+	"ssh": anyHost, "autossh": anyHost, "mosh": anyHost, "rsh": anyHost,
+
+	"kubectl": subcommand, "oc": subcommand, "crictl": subcommand, "k3s": subcommand, "nomad": subcommand,
+	"docker": subcommand, "docker-compose": subcommand, "podman": subcommand, "nerdctl": subcommand,
+	"lxc": subcommand, "incus": subcommand, "machinectl": subcommand, "pct": subcommand, "qm": subcommand,
+	"multipass": subcommand, "limactl": subcommand,
+
+	"vagrant": sshSubcommand, "minikube": sshSubcommand,
+}
+
+var (
+	anyHost       = regexp.MustCompile(`.`)
+	subcommand    = regexp.MustCompile(`^((compose|container|alloc|guest) )?(exec|run|debug|rsh|shell) .`)
+	sshSubcommand = regexp.MustCompile(`^ssh( |$)`)
+)
+
+// remoteProgram returns the lock name that is really the start of a remote command, or "" if there
+// is none. In `locker run NAME ssh HOST -- rm FILE`, the first -- is missing, and rm would run
+// locally. Only unmistakable cases count, because "docker registry" is a fine pair of locks.
+func remoteProgram(names []string) string {
+	for i, name := range names {
+		pattern, args := remotePrograms[path.Base(name)], names[i+1:]
+		switch {
+		case pattern == nil || len(args) == 0:
+		case strings.Contains(name, "/"):
+			if isProgramPath(name) {
+				return name
+			}
+		case i == 0 && pattern == anyHost && !strings.Contains(args[0], "@"): // a lock called ssh
+		case pattern.MatchString(strings.Join(args, " ")):
+			return name
+		}
+	}
+	return ""
+}
+
+// isProgramPath distinguishes a path such as /usr/bin/ssh from a lock name such as /services/ssh.
+func isProgramPath(name string) bool {
+	if slices.Contains([]string{"bin", "sbin", ".", ".."}, path.Base(path.Dir(name))) {
+		return true
+	}
+	_, err := exec.LookPath(name)
+	return err == nil && (path.IsAbs(name) || strings.HasPrefix(name, "./") || strings.HasPrefix(name, "../"))
+}
