@@ -75,24 +75,38 @@ func (in *invocation) parse(args []string) error {
 	for _, flags := range []*flag.FlagSet{in.own, in.Settings.Flags()} {
 		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })
 	}
-	err := all.Parse(args)
+	rest, err := in.parseFlags(all, args)
 	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") { // -h may be the value of a variable
 		return exit.Usagef("-h is a flag, and nothing was done; a name that begins with a dash comes after --")
 	}
 	if err != nil {
 		return helpOr(err, "locker "+in.name+" -h", func() { in.help(os.Stdout) })
 	}
-	rest := all.Args()
-	if n := len(args) - len(rest); in.name == "run" && n > 0 && args[n-1] == "--" {
-		rest = args[n-1:] // see runOptions.split
-	}
 	return in.do(rest)
+}
+
+// parseFlags sets the flags and returns the remaining arguments. Flags may follow names, except in
+// run, which checks its own arguments, and in the offline commands, because the completion scripts
+// pass flags as data.
+func (in *invocation) parseFlags(flags *flag.FlagSet, args []string) (rest []string, err error) {
+	if in.name != "run" && !in.offline {
+		return cli.Parse(flags, args)
+	}
+	err = flags.Parse(args)
+	rest = flags.Args()
+	if n := len(args) - len(rest); in.name == "run" && n > 0 && args[n-1] == "--" {
+		rest = args[n-1:] // run needs the -- that package flag consumed
+	}
+	return rest, err
 }
 
 // withName connects to etcd, and calls f with the only argument, the name of a lock.
 func (in *invocation) withName(args []string, f func(c *connect.Conn, name string) error) error {
+	if len(args) > 1 && strings.HasPrefix(args[1], "-") {
+		return exit.Usagef("locker %s takes one name, and %q is an unknown flag or follows --; see locker %[1]s -h", in.name, cli.WithoutValue(args[1]))
+	}
 	if len(args) != 1 {
-		return exit.Usagef("locker %s takes one name, after its flags; see locker %[1]s -h", in.name)
+		return exit.Usagef("locker %s takes one name; see locker %[1]s -h", in.name)
 	}
 	c, err := in.Connect(context.Background(), connect.ReadTTL)
 	if err != nil {

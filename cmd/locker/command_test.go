@@ -1,0 +1,62 @@
+package main
+
+import (
+	"flag"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+)
+
+// stubbed prepares a subcommand, and replaces its action with do.
+func stubbed(t *testing.T, name string, do func(args []string) error) *invocation {
+	t.Helper()
+	c, err := find(name)
+	require.NoError(t, err)
+	in := c.prepare(new(connect.Settings))
+	in.do = do
+	return in
+}
+
+func TestParse_FlagsAfterNames(t *testing.T) {
+	for line, want := range map[string]struct{ flags, args string }{
+		"check nightly -within 6h weekly":  {"within=6h0m0s", "nightly weekly"},
+		"check -- nightly -prometheus":     {"", "nightly -prometheus"},
+		"check nightly -h":                 {"", "nightly -h"},
+		"get a -json --endpoints a:1":      {"json=true", "a"},
+		"watch a -json":                    {"json=true", "a"},
+		"list a -jobs":                     {"jobs=true", "a"},
+		"release a -force":                 {"force=true", "a"},
+		"release -- -force":                {"", "-force"},
+		"run a -try -- ls":                 {"", "a -try -- ls"},
+		"run -try -- -s -- ls":             {"try=true", "-- -s -- ls"},
+		"completion words run --endpoints": {"", "words run --endpoints"},
+		"completion words run --":          {"", "words run --"},
+	} {
+		words := strings.Fields(line)
+		var args, flags []string
+		in := stubbed(t, words[0], func(rest []string) error { args = rest; return nil })
+		before := map[string]string{}
+		in.own.VisitAll(func(f *flag.Flag) { before[f.Name] = f.Value.String() })
+		require.NoError(t, in.parse(words[1:]), line)
+		in.own.VisitAll(func(f *flag.Flag) {
+			if f.Value.String() != before[f.Name] {
+				flags = append(flags, f.Name+"="+f.Value.String())
+			}
+		})
+		require.Equal(t, want.flags, strings.Join(flags, " "), line)
+		require.Equal(t, want.args, strings.Join(args, " "), line)
+	}
+}
+
+func TestWithName_UnknownFlag(t *testing.T) {
+	require.ErrorContains(t, stubbed(t, "get", nil).withName([]string{"a", "-pasword=secret"}, nil), `"-pasword" is an unknown flag`)
+}
+
+func TestOverview_ConfigVariable(t *testing.T) {
+	var help strings.Builder
+	overview(&help)
+	require.Contains(t, help.String(), "LOCKER_CONFIG")
+}
