@@ -12,3 +12,20 @@ func NewFlagSet() *flag.FlagSet {
 	flags.SetOutput(io.Discard)
 	return flags
 }
+
+// OnSet arranges for note to be called with the flag's text whenever f is set.
+func OnSet(f *flag.Flag, note func(text string)) {
+	f.Value = noted{f.Value, note}
+}
+
+type noted struct {
+	flag.Value
+	note func(text string)
+}
+
+func (n noted) Set(text string) error {
+	n.note(text)
+	return n.Value.Set(text)
+}
+
+func (n noted) IsBoolFlag() bool { return isBool(n.Value) }

@@ -92,24 +92,8 @@ func (c *Settings) Flags() *flag.FlagSet {
 	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "do not check the servers' certificates")
 	f.Var(&c.DialTimeout, "dial-timeout", "`time` for the dialling of a member")
 	f.Var(&c.Timeout, "command-timeout", "`time` for each request")
-	f.VisitAll(func(f *flag.Flag) { f.Value = noted{f.Value, func() { c.given[f.Name] = true }} })
+	f.VisitAll(func(f *flag.Flag) { cli.OnSet(f, func(string) { c.given[f.Name] = true }) })
 	return f
-}
-
-// A noted value calls a function when it is set.
-type noted struct {
-	flag.Value
-	note func()
-}
-
-func (n noted) Set(text string) error {
-	n.note()
-	return n.Value.Set(text)
-}
-
-func (n noted) IsBoolFlag() bool {
-	b, ok := n.Value.(interface{ IsBoolFlag() bool })
-	return ok && b.IsBoolFlag()
 }
 
 // Complete sets the flags that the command line leaves out, from the variables of etcdctl. If no

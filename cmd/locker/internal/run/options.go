@@ -13,6 +13,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
@@ -31,6 +32,8 @@ type Options struct {
 	forceNames        bool // skip the checks for a missing -- and for typographic dashes
 	tick              time.Time
 	value             string
+
+	everyUnit, fromUnit cli.MissingUnit
 
 	names, argv []string
 }
@@ -56,6 +59,8 @@ func NewOptions(flags *flag.FlagSet) *Options {
 	flags.StringVar(&o.value, "value", "", "`text` that others see as the holder (default HOST:PID)")
 	flags.Func("ttl", "`time` for which the lock outlives a host that has died (default 15s, or 1m with -once or -every)", o.setTTL)
 	flags.Var(&o.grace, "grace", "`time` between SIGTERM and SIGKILL if the lock is about to be lost (default a third of -ttl)")
+	o.everyUnit.Watch(flags.Lookup("every"))
+	o.fromUnit.Watch(flags.Lookup("from"))
 	return o
 }
 
@@ -106,6 +111,9 @@ func (o *Options) complete(args []string, defaultValue string) error {
 	if err := o.split(args); err != nil {
 		return err
 	}
+	for _, warning := range o.unitWarnings(o.talks()) {
+		show.Notice("%s", warning)
+	}
 	if o.value == "" {
 		o.value = defaultValue
 	}
@@ -151,6 +159,21 @@ func (o *Options) complete(args []string, defaultValue string) error {
 		return exit.Usagef("-grace %v must be at most 2/5 of -ttl %v, which is %v", o.grace, o.ttl, most)
 	}
 	return o.completeTick()
+}
+
+// unitWarnings returns warnings for bare numbers that were probably meant as hours. Cron mails any
+// output, so numbers above 24, which are more likely to be seconds, are only reported if verbose.
+func (o *Options) unitWarnings(verbose bool) (warnings []string) {
+	suspects := []cli.MissingUnit{o.everyUnit}
+	if time.Duration(o.fromUnit.Hours)*time.Hour < time.Duration(o.every) { // valid as hours too
+		suspects = append(suspects, o.fromUnit)
+	}
+	for _, u := range suspects {
+		if u.Hours > 0 && (u.Hours <= 24 || verbose) {
+			warnings = append(warnings, u.Warning())
+		}
+	}
+	return warnings
 }
 
 func (o *Options) completeTick() error {
