@@ -40,12 +40,30 @@ func commands() []command {
 }
 
 func find(name string) (command, error) {
+	names := []string{"help"}
 	for _, c := range commands() {
 		if c.name == name {
 			return c, nil
 		}
+		names = append(names, c.name)
 	}
-	return command{}, exit.Usagef("there is no command %q; see locker help", name)
+	matches := synonyms[strings.ToLower(name)]
+	if matches == nil {
+		matches = cli.Suggest(name, names)
+	}
+	if matches == nil {
+		return command{}, exit.Usagef("unknown command %q; see locker help", name)
+	}
+	return command{}, exit.Usagef("unknown command %q; did you mean locker %s?", name, strings.Join(matches, " or locker "))
+}
+
+// synonyms maps subcommands of other tools to the ones to suggest. They are not aliases.
+var synonyms = map[string][]string{
+	"lock": {"run"}, "acquire": {"run"}, "exec": {"run"},
+	"ls": {"list"}, "ps": {"list"}, "locks": {"list"},
+	"status": {"list", "check"}, "show": {"list", "get"}, "info": {"list", "get"},
+	"follow": {"watch"}, "tail": {"watch"},
+	"unlock": {"release"}, "rm": {"release"}, "del": {"release"}, "delete": {"release"},
 }
 
 // An invocation is a command with its flags.
@@ -124,7 +142,7 @@ func (in *invocation) withName(args []string, f func(c *connect.Conn, name strin
 }
 
 func help(args []string) error {
-	if len(args) == 0 {
+	if len(args) == 0 || args[0] == "help" {
 		overview(os.Stdout)
 		return nil
 	}

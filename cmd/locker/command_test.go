@@ -81,6 +81,20 @@ func TestParse_WithinWithoutUnit(t *testing.T) {
 	}
 }
 
+func TestDispatch_Suggestions(t *testing.T) {
+	for line, want := range map[string]string{
+		"lsit": "list", "ls": "list", "LIST": "list", "lists": "list", "unlock a": "release", "relase a": "release", "rel": "release",
+		"status": "list or locker check", "help rnu": "run", "hlep": "help", "wotch": "watch", "—version": "version",
+	} {
+		err := dispatch(strings.Fields(line))
+		require.ErrorContains(t, err, "did you mean locker "+want+"?", line)
+		require.Equal(t, exit.Usage, exit.StatusOf(err))
+	}
+	for _, name := range []string{"frob", "", "x"} {
+		require.ErrorContains(t, dispatch([]string{name}), "; see locker help")
+	}
+}
+
 func TestWithName_UnknownFlag(t *testing.T) {
 	require.ErrorContains(t, stubbed(t, "get", nil).withName([]string{"a", "-pasword=secret"}, nil), `"-pasword" is an unknown flag`)
 }
