@@ -29,7 +29,6 @@ type child struct {
 	stopped unix.Signal   // by which the command was stopped, until it is resumed
 	killed  time.Duration // when the descendants were killed first; 0 if they were not
 	warned  bool          // warn has written its message
-	leave   bool          // what the command leaves behind may go on
 
 	settings *unix.Termios // of the terminal when the command got it; nil if they need not be restored
 }
