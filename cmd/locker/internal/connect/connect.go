@@ -94,5 +94,5 @@ func (c *Settings) Explain(err error) error {
 			"Give those of a cluster with --endpoints, in ETCDCTL_ENDPOINTS or in " + configFile + ". To try locker, start an etcd in a clone of its repository:\n" +
 			"  go run -C tests go.etcd.io/etcd/server/v3"
 	}
-	return exit.Failure{Status: exit.Unreachable, Text: text}
+	return exit.Failure{Status: exit.Unreachable, Text: text, Transient: true}
 }

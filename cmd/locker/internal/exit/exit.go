@@ -34,6 +34,8 @@ const (
 type Failure struct {
 	Status int
 	Text   string
+
+	Transient bool // another attempt may succeed
 }
 
 func (f Failure) Error() string { return f.Text }
@@ -50,8 +52,9 @@ func Urgent(s os.Signal, running bool) bool {
 	return s == syscall.SIGHUP && !running || slices.Contains([]os.Signal{syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT}, s)
 }
 
+// Usagef returns a Failure for a wrong command line.
 func Usagef(format string, args ...any) error {
-	return Failure{Usage, fmt.Sprintf(format, args...)}
+	return Failure{Status: Usage, Text: fmt.Sprintf(format, args...)}
 }
 
 // Report prints an error, and returns its exit status.
@@ -76,6 +79,7 @@ func Advice(err error) string {
 	return ""
 }
 
+// StatusOf returns the exit status for an error, or 0 for nil.
 func StatusOf(err error) int {
 	if err == nil {
 		return 0

@@ -53,11 +53,14 @@ func take(ctx context.Context, settings *connect.Settings, o Options) (*held, er
 
 // heals reports whether the locks may be there for another attempt after an error.
 func heals(err error) bool {
+	if f := (exit.Failure{}); errors.As(err, &f) { // its status means nothing: -busy-status can choose any
+		return f.Transient
+	}
 	switch exit.StatusOf(err) {
 	case exit.Unreachable, exit.Lost:
 		return true
 	case exit.Other:
-		return !errors.As(err, new(exit.Failure)) && etcd.Classify(err).Transient
+		return etcd.Classify(err).Transient
 	}
 	return false
 }

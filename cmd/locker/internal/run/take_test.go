@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
@@ -25,4 +26,14 @@ func TestTaking_Silence(t *testing.T) {
 		server.Thaw()
 		require.NoError(t, server.NewClient().LockWait(t.Context(), "a", "next", nil).Err)
 	})
+}
+
+// A run that cannot get its lock must not retry just because -busy-status looks like an outage.
+func TestHeals(t *testing.T) {
+	for status := range 256 {
+		require.False(t, heals((&Options{busy: status}).denied("held by the caller")), status)
+	}
+	require.True(t, heals(new(connect.Settings).Explain(locker.ErrNoAnswer)))
+	require.True(t, heals(locker.ErrLost))
+	require.False(t, heals(locker.ErrInvalidName))
 }
