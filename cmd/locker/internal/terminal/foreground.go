@@ -7,6 +7,7 @@ import (
 	"os/signal"
 	"sync"
 	"time"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -26,7 +27,9 @@ func ForegroundOf(fd int) int {
 	if err != nil {
 		return -1
 	}
-	return group
+	// The kernel wrote a 32-bit pid_t to the first bytes of the int, which are its high ones on a
+	// big-endian 64-bit system.
+	return int(*(*int32)(unsafe.Pointer(&group)))
 }
 
 // SettingsUnder returns the settings of the terminal if a process group is in its foreground.
