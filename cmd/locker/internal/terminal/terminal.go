@@ -4,10 +4,9 @@ package terminal
 
 import (
 	"os"
+
+	"golang.org/x/term"
 )
 
-// Is reports whether a file is a terminal, or a similar device.
-func Is(file *os.File) bool {
-	info, err := file.Stat()
-	return err == nil && info.Mode()&os.ModeCharDevice != 0
-}
+// Is reports whether a file is a terminal.
+func Is(file *os.File) bool { return term.IsTerminal(int(file.Fd())) }

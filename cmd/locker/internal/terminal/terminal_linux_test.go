@@ -35,3 +35,12 @@ func TestForegroundOf(t *testing.T) {
 	defer cmd.Process.Kill()
 	require.Equal(t, cmd.Process.Pid, ForegroundOf(int(master.Fd())))
 }
+
+func TestIs(t *testing.T) {
+	_, slave := openPTY(t)
+	require.True(t, Is(slave))
+	null, err := os.Open(os.DevNull)
+	require.NoError(t, err)
+	defer null.Close()
+	require.False(t, Is(null))
+}
