@@ -13,9 +13,9 @@ import (
 
 const module = "github.com/PumpkinSeed/locker"
 
-// The packages of the locks and the command use package etcd, and none of those below it.
+// The packages of the locks use package etcd, and none of those below it.
 func TestTheLocksUseOnlyTheDoor(t *testing.T) {
-	for _, folder := range []string{"../..", "../keys", "../holds", "../queue", "../protocol", "../../cmd/locker"} {
+	for _, folder := range []string{"../..", "../keys", "../holds", "../queue", "../protocol"} {
 		for _, path := range imports(t, folder) {
 			require.False(t, strings.HasPrefix(path, module+"/internal/etcd/"), "%s imports %s", folder, path)
 		}

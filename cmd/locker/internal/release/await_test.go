@@ -1,0 +1,152 @@
+package release
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/simnet"
+)
+
+func init() { etcd.IgnoreSuspension() }
+
+// A scene is a cluster with a holder of the lock "job", and an operator.
+type scene struct {
+	cluster    *memetcd.Cluster
+	holderLink *simnet.Link
+	holder     locker.Client
+	operator   *connect.Conn
+}
+
+func newScene(t *testing.T, seed uint64, ttl time.Duration) *scene {
+	s := &scene{cluster: memetcd.New(memetcd.Config{Members: 3})}
+	t.Cleanup(s.cluster.Close)
+	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // delivers the messages that are still in flight
+	network := simnet.New(s.cluster, seed)
+	client := func(name string) (locker.Client, *simnet.Link) {
+		link := network.Link(name, time.Millisecond)
+		config := clientv3.Config{Endpoints: []string{"a:1", "b:1", "c:1"}, DialOptions: link.DialOptions()}
+		c, err := locker.NewFromConfig(context.Background(), config, int64(ttl.Seconds()))
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() })
+		return c, link
+	}
+	s.holder, s.holderLink = client("holder")
+	operator, _ := client("operator")
+	s.operator = new(connect.Settings).NewConn(operator)
+	return s
+}
+
+// overwrite takes the key from its holder as TakeAway does, and returns that holder.
+func (s *scene) overwrite(t *testing.T) state.Holder {
+	c := s.operator
+	h, err := state.Lock(t.Context(), c, "job")
+	require.NoError(t, err)
+	own, err := c.Etcd.GrantUnrenewed(c.Etcd.Within(t.Context()), time.Hour)
+	require.NoError(t, err)
+	require.NoError(t, change(c, h, keys.Put("job", "operator", own)))
+	return h
+}
+
+// The holder has stopped before the lock is released, whenever it is partitioned and whenever etcd
+// elects a leader.
+func TestAwaitEnd_HolderHasStopped(t *testing.T) {
+	for seed := range uint64(60) {
+		simnet.Run(t, func(t *testing.T) {
+			random := rand.New(rand.NewPCG(seed, 0))
+			ttl := []time.Duration{3 * time.Second, 15 * time.Second, time.Minute}[seed%3]
+			upTo := func(d time.Duration) time.Duration { return time.Duration(random.Int64N(int64(d))) }
+			s := newScene(t, seed, ttl)
+			r := s.holder.Lock("job", "holder", nil)
+			require.NoError(t, r.Err)
+			time.Sleep(upTo(ttl / 2))
+
+			var faults sync.WaitGroup
+			defer faults.Wait()
+			after := func(d time.Duration, fault func()) { faults.Go(func() { time.Sleep(d); fault() }) }
+			if seed%2 == 0 {
+				after(upTo(ttl/3), func() { s.holderLink.Freeze(2 * ttl) })
+			} else {
+				s.holderLink.Freeze(2 * ttl)
+			}
+			for range random.IntN(3) {
+				after(upTo(ttl), s.cluster.ElectLeader)
+			}
+			h, began := s.overwrite(t), time.Now()
+			stuck := awaitEnd(s.operator.Etcd, "job", h.Lease, ttl)
+			require.False(t, r.Held(), "seed %d: released after %v", seed, time.Since(began))
+			require.LessOrEqual(t, time.Since(began), longestWait(ttl), "seed %d", seed)
+			require.False(t, stuck, "seed %d: a partitioned holder is not stuck", seed)
+		})
+	}
+}
+
+// A keepalive doesn't prove that the holder has noticed the loss: it may be partitioned before its
+// next check.
+func TestAwaitEnd_PartitionAfterKeepalive(t *testing.T) {
+	simnet.Run(t, func(t *testing.T) {
+		const ttl = time.Minute
+		s := newScene(t, 1, ttl)
+		c := s.operator.Etcd
+		lease, err := c.GrantUnrenewed(c.Within(t.Context()), ttl)
+		require.NoError(t, err)
+		time.Sleep(10 * time.Second)
+		began := time.Now()
+		time.AfterFunc(5*time.Second, func() { s.cluster.Leader().KeepAlive(context.Background(), &pb.LeaseKeepAliveRequest{ID: lease}) })
+		awaitEnd(c, "job", lease, ttl)
+		require.GreaterOrEqual(t, time.Since(began), 5*time.Second+ttl)
+	})
+}
+
+// A holder that reaches etcd loses the lock within two thirds of its TTL, even after an election.
+func TestAwaitEnd_ConnectedHolder(t *testing.T) {
+	for _, election := range []bool{false, true} {
+		t.Run(fmt.Sprint("election=", election), func(t *testing.T) {
+			simnet.Run(t, func(t *testing.T) {
+				const ttl = time.Minute
+				s := newScene(t, 1, ttl)
+				r := s.holder.Lock("job", "holder", nil)
+				time.Sleep(3 * time.Second)
+				h, began := s.overwrite(t), time.Now()
+				if election {
+					time.AfterFunc(25*time.Second, s.cluster.ElectLeader)
+				}
+				require.True(t, awaitEnd(s.operator.Etcd, "job", h.Lease, ttl), "it keeps its lease")
+				require.False(t, r.Held())
+				require.Less(t, time.Since(began), 2*ttl/3+ending)
+			})
+		})
+	}
+}
+
+// If the response to the overwrite is late, the hedged request must not take its effect for a new
+// holder. A real new holder is left alone.
+func TestChange_Duplicate(t *testing.T) {
+	simnet.Run(t, func(t *testing.T) {
+		s := newScene(t, 1, time.Minute)
+		require.NoError(t, s.holder.Lock("job", "holder", nil).Err)
+		h, err := state.Lock(t.Context(), s.operator, "job")
+		require.NoError(t, err)
+		own, err := s.operator.Etcd.GrantUnrenewed(s.operator.Etcd.Within(t.Context()), time.Hour)
+		require.NoError(t, err)
+		for range 2 {
+			require.NoError(t, change(s.operator, h, keys.Put("job", "operator", own)))
+		}
+		require.Equal(t, exit.Denied, exit.StatusOf(change(s.operator, h, keys.Put("job", "another operator", h.Lease))))
+		require.Equal(t, exit.Denied, exit.StatusOf(Delete(s.operator, h)))
+	})
+}

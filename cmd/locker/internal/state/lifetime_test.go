@@ -1,0 +1,94 @@
+package state
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/simnet"
+)
+
+const ttl = time.Minute
+
+// newClients returns a cluster and two of its clients, with their links.
+func newClients(t *testing.T) (cluster *memetcd.Cluster, clients [2]*etcd.Client, links [2]*simnet.Link) {
+	cluster = memetcd.New(memetcd.Config{Members: 3})
+	t.Cleanup(cluster.Close)
+	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // delivers the messages that are still in flight
+	network := simnet.New(cluster, 1)
+	for i, name := range []string{"observer", "holder"} {
+		links[i] = network.Link(name, time.Millisecond)
+		config := clientv3.Config{Endpoints: []string{"a:1", "b:1", "c:1"}, DialOptions: links[i].DialOptions()}
+		c, err := locker.NewFromConfig(context.Background(), config, int64(ttl.Seconds()))
+		require.NoError(t, err)
+		t.Cleanup(func() { c.Close() })
+		clients[i] = etcd.Inside(c)
+	}
+	return cluster, clients, links
+}
+
+// An election resets every lease, which must make no dead holder look alive, and no live one dead.
+func TestTracker_Election(t *testing.T) {
+	for what, test := range map[string]struct {
+		dead     bool
+		election time.Duration
+		want     map[time.Duration]string // at some times, in seconds since the grant
+	}{
+		"alive":            {false, 45, map[time.Duration]string{44: `^\ds ago`, 46: "unknown", 58: "unknown", 62: `^\ds ago`, 98: `^1\ds ago`}},
+		"dead for long":    {true, 45, map[time.Duration]string{44: "silent 4", 46: "silent 4", 58: "silent 5", 90: "silent 1m"}},
+		"dead for a while": {true, 15, map[time.Duration]string{14: `^1\ds ago`, 16: "unknown", 44: "unknown", 50: "silent 3"}},
+	} {
+		t.Run(what, func(t *testing.T) {
+			simnet.Run(t, func(t *testing.T) {
+				cluster, clients, links := newClients(t)
+				id, began := int64(clients[1].Leases()[0].ID), time.Now()
+				if test.dead {
+					links[1].Crash()
+				}
+				time.AfterFunc(test.election*time.Second, cluster.ElectLeader)
+				var tracker Tracker
+				for at := time.Duration(2); at < 100; at += 2 {
+					time.Sleep(time.Until(began.Add(at * time.Second)))
+					lifetimes, err := tracker.Read(t.Context(), clients[0], "key", []int64{id})
+					require.NoError(t, err)
+					l := lifetimes[id]
+					require.Regexp(t, test.want[at], l.String(), "after %d s", at)
+					require.False(t, test.dead && l.Renewed || !test.dead && l.Silent(), "after %d s: %+v", at, l)
+				}
+			})
+		})
+	}
+}
+
+// The member that reports a lease may not know the term of the leader that reset it, so the read
+// after it has to reveal the election. A leader that is taking over reports an endless TTL.
+func TestHistory_UnreliableSamples(t *testing.T) {
+	now := time.Now()
+	at := func(seconds, left time.Duration) sample {
+		when := now.Add(seconds * time.Second)
+		return sample{granted: ttl, left: left * time.Second, sent: when, received: when}
+	}
+	h := history{}.next(at(0, 40), 2, time.Time{})
+	require.True(t, h.next(at(1, 59), 2, time.Time{}).Renewed)
+	require.False(t, h.next(at(1, 59), 0, time.Time{}).Renewed)
+	require.False(t, h.next(at(1, 59), 0, time.Time{}).next(at(5, 59), 3, time.Time{}).Renewed)
+	require.False(t, h.next(at(1, 1<<33), 2, time.Time{}).Renewed)
+}
+
+// An unresponsive etcd delays the result by a fixed time, however many leases there are.
+func TestTracker_Silence(t *testing.T) {
+	simnet.Run(t, func(t *testing.T) {
+		_, clients, links := newClients(t)
+		links[0].Freeze(time.Minute)
+		began := time.Now()
+		_, err := new(Tracker).Read(t.Context(), clients[0], "key", make([]int64, 3*leasesAtOnce))
+		require.ErrorIs(t, err, etcd.ErrNoAnswer)
+		require.Equal(t, leasesWithin+clients[0].Timeout, time.Since(began))
+	})
+}
