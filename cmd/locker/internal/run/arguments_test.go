@@ -18,7 +18,7 @@ func TestSplit_Slips(t *testing.T) {
 		"cleanup ssh db-2":                "missing -- before ssh: it would be a lock name, and rm would run on this host",
 		"a b sudo ssh db-2":               "missing -- before ssh:",
 		"cleanup gcloud compute ssh db-2": "missing -- before ssh:",
-		"ssh root@db-2":                   "missing -- before ssh:",
+		"ssh db-2":                        "missing -- before ssh:",
 		"cleanup /usr/bin/ssh db-2":       "missing -- before /usr/bin/ssh:",
 		"/usr/bin/ssh db-2":               "missing -- before /usr/bin/ssh:",
 		"cleanup ./kubectl exec db-0":     "missing -- before ./kubectl:",
@@ -49,7 +49,7 @@ func TestSplit_Slips(t *testing.T) {
 
 func TestSplit_Names(t *testing.T) {
 	for _, names := range []string{
-		"backup", "backup test", "ssh", "docker", "/usr/bin/ssh", "deploy ssh", "deploy docker", "ssh config", "docker registry",
+		"backup", "backup test", "ssh", "docker", "/usr/bin/ssh", "deploy ssh", "deploy docker", "docker registry",
 		"docker run", "deploy docker registry", "docker build run tests", "web deploy/ssh db", "web /services/ssh db", "2025–2026", "-- –name",
 	} {
 		var o Options

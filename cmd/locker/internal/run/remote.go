@@ -40,7 +40,6 @@ func remoteProgram(names []string) string {
 			if isProgramPath(name) {
 				return name
 			}
-		case i == 0 && pattern == anyHost && !strings.Contains(args[0], "@"): // a lock called ssh
 		case pattern.MatchString(strings.Join(args, " ")):
 			return name
 		}
