@@ -15,7 +15,6 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
-	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 )
 
 // A command is one of the words that may come first on the command line.
@@ -94,8 +93,6 @@ func (in *invocation) parse(args []string) error {
 	for _, flags := range []*flag.FlagSet{in.own, in.Settings.Flags()} {
 		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })
 	}
-	var within cli.MissingUnit
-	within.Watch(all.Lookup("within"))
 	rest, err := in.parseFlags(all, args)
 	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") { // -h may be the value of a variable
 		return exit.Usagef("-h is a flag, and nothing was done; a name that begins with a dash comes after --")
@@ -103,11 +100,7 @@ func (in *invocation) parse(args []string) error {
 	if err != nil {
 		return helpOr(err, "locker "+in.name+" -h", func() { in.help(os.Stdout) })
 	}
-	err = in.do(rest)
-	if within.Hours > 0 && exit.StatusOf(err) == checkCritical { // a passing check stays quiet for cron
-		show.Notice("%s", within.Warning())
-	}
-	return err
+	return in.do(rest)
 }
 
 // parseFlags sets the flags and returns the remaining arguments. Flags may follow names, except in

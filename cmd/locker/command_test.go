@@ -2,8 +2,6 @@ package main
 
 import (
 	"flag"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -51,33 +49,6 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 		})
 		require.Equal(t, want.flags, strings.Join(flags, " "), line)
 		require.Equal(t, want.args, strings.Join(args, " "), line)
-	}
-}
-
-// A bare -within is explained only when the check fails, and the exit status does not change.
-func TestParse_WithinWithoutUnit(t *testing.T) {
-	defer func(stderr *os.File) { os.Stderr = stderr }(os.Stderr)
-	critical := exit.Failure{Status: checkCritical}
-	for _, test := range []struct {
-		within string
-		result error
-		want   string
-	}{
-		{"26", critical, "locker: -within 26 is in seconds; write 26h for hours, or 26s to silence this warning\n"},
-		{"26", nil, ""},
-		{"26s", critical, ""},
-		{"300", critical, ""},
-		{"93600", critical, ""},
-	} {
-		file, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
-		require.NoError(t, err)
-		os.Stderr = file
-		in := stubbed(t, "check", func([]string) error { return test.result })
-		require.Equal(t, test.result, in.parse([]string{"-within", test.within, "nightly"}))
-		require.NoError(t, file.Close())
-		printed, err := os.ReadFile(file.Name())
-		require.NoError(t, err)
-		require.Equal(t, test.want, string(printed))
 	}
 }
 
