@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -39,40 +40,41 @@ const readLanes = 4
 // Scan returns the keys with a prefix that need selects, in order. It lists the keys without their
 // values first, so it transfers no other values. The result is not a snapshot. ctx bounds the scan,
 // and the client's timeout bounds each request.
-func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) (found []*mvccpb.KeyValue, err error) {
-	from, end := []byte(cmp.Or(prefix, "\x00")), watch.PrefixEnd(prefix)
-	for size, more := int64(firstPage), true; more; size = min(4*size, maxPage) {
-		s := scan{client: c, ctx: ctx, need: need, large: size > firstPage}
-		r := c.CommitAlone(s.limit(), reading(&pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}))
-		if r.Err != nil {
-			return nil, r.Err
+func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) ([]*mvccpb.KeyValue, error) {
+	var found []*mvccpb.KeyValue
+	s, end := scan{client: c, ctx: ctx, need: need}, watch.PrefixEnd(prefix)
+	p, err := s.list([]byte(cmp.Or(prefix, "\x00")), end, firstPage)
+	for size := int64(4 * firstPage); err == nil; size = min(4*size, maxPage) {
+		var next page
+		var nextErr error
+		var listing sync.WaitGroup
+		if p.more { // list the next page while this one is fetched
+			s.large = true
+			listing.Go(func() { next, nextErr = s.list(p.end, end, size) })
 		}
-		resp := r.Value.Responses[0].GetResponseRange()
-		p := page{from, end, resp.GetKvs()}
-		if more = resp.GetMore(); more {
-			p.end = successor(p.keys[len(p.keys)-1].Key)
-		}
-		kvs, err := s.fetch(p)
-		if err != nil {
-			return nil, err
-		}
+		kvs, fetchErr := s.fetch(p)
+		listing.Wait()
 		for _, kv := range kvs {
 			if need(string(kv.Key)).wants(kv.Lease != 0) { // the key may be newer than the page
 				found = append(found, kv)
 			}
 		}
-		from = p.end
+		if err = cmp.Or(fetchErr, nextErr); err == nil && !p.more {
+			return found, nil
+		}
+		p = next
 	}
-	return found, nil
+	return nil, err
 }
 
 // A page holds all the keys in [from, end), in order and without their values.
 type page struct {
 	from, end []byte
 	keys      []*mvccpb.KeyValue
+	more      bool // another page follows
 }
 
-// A scan fetches the values for one page.
+// A scan is one call of Scan.
 type scan struct {
 	client *Client
 	ctx    context.Context
@@ -84,6 +86,20 @@ func (s scan) limit() Limit {
 	limit := s.client.Within(s.ctx)
 	limit.HedgeLate = s.large
 	return limit
+}
+
+// list returns the first page of the keys in [from, end).
+func (s scan) list(from, end []byte, size int64) (page, error) {
+	r := s.client.CommitAlone(s.limit(), reading(&pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}))
+	if r.Err != nil {
+		return page{}, r.Err
+	}
+	resp := r.Value.Responses[0].GetResponseRange()
+	p := page{from, end, resp.GetKvs(), resp.GetMore()}
+	if p.more {
+		p.end = successor(p.keys[len(p.keys)-1].Key)
+	}
+	return p, nil
 }
 
 // fetch reads the needed keys of a page with their values.

@@ -36,18 +36,22 @@ func Under(key, prefix string) bool {
 // which all the keys begin with, from the names.
 func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 	list := make([]Holder, 0, len(kvs))
-	index := make(map[string]int, len(kvs))
+	queues := map[string][]*mvccpb.KeyValue{}
 	for _, kv := range kvs {
 		name, queued := LockOf(string(kv.Key))
-		i, ok := index[name]
-		if !ok {
-			i, index[name] = len(list), len(list)
-			list = append(list, Holder{Name: strings.TrimPrefix(name, root)})
+		if name = strings.TrimPrefix(name, root); queued {
+			queues[name] = append(queues[name], kv)
+		} else {
+			list = append(list, newHolder(name, kv))
 		}
-		list[i].add(kv, queued)
 	}
 	for i := range list {
-		slices.SortFunc(list[i].Waiters, func(a, b Waiter) int { return cmp.Compare(a.Since, b.Since) })
+		list[i].addWaiters(queues[list[i].Name])
+		delete(queues, list[i].Name)
+	}
+	for name, queue := range queues { // of locks that are free, and of semaphores
+		list = append(list, newHolder(name, nil))
+		list[len(list)-1].addWaiters(queue)
 	}
 	slices.SortFunc(list, func(a, b Holder) int { // slot 2 comes before slot 10
 		return cmp.Or(strings.Compare(a.queue(), b.queue()), cmp.Compare(a.Slot, b.Slot))
@@ -55,23 +59,29 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 	return list
 }
 
-func (h *Holder) add(kv *mvccpb.KeyValue, queued bool) {
-	if name, ok := RWLockOf(h.Name); ok {
-		h.RWLock = name
+// newHolder returns the Holder for a lock's key, which is nil if the lock is free.
+func newHolder(name string, kv *mvccpb.KeyValue) Holder {
+	h := Holder{Name: name}
+	if rwlock, ok := RWLockOf(name); ok {
+		h.RWLock = rwlock
 	}
-	if queued {
+	if kv != nil {
+		h.Value, h.Token, h.Lease = string(kv.Value), kv.ModRevision, kv.Lease
+		h.Semaphore, h.Slot, _ = SlotOf(name)
+		h.Mode = ModeOf(name, h.Value)
+	}
+	return h
+}
+
+func (h *Holder) addWaiters(queue []*mvccpb.KeyValue) {
+	for _, kv := range queue {
 		w := Waiter{Value: string(kv.Value), Lease: kv.Lease, Since: kv.CreateRevision}
 		if semaphore, slots, value, ok := ParseWaiter(h.Name, w.Value); ok {
 			h.Semaphore, h.Slot, w.Slots, w.Value = semaphore, -1, slots, value
 		}
 		h.Waiters = append(h.Waiters, w)
-		return
 	}
-	if semaphore, slot, ok := SlotOf(h.Name); ok {
-		h.Semaphore, h.Slot = semaphore, slot
-	}
-	h.Value, h.Token, h.Lease = string(kv.Value), kv.ModRevision, kv.Lease
-	h.Mode = ModeOf(h.Name, h.Value)
+	slices.SortFunc(h.Waiters, func(a, b Waiter) int { return cmp.Compare(a.Since, b.Since) })
 }
 
 // queue is QueueOf(h.Name) without the search for ordinary locks, which would dominate a sort.
