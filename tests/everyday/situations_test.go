@@ -20,6 +20,7 @@ type situation struct {
 	othersProceed bool          // other clients can, so they take over the locks
 	holderLost    bool          // the rival of the paused calls never releases its locks
 	slow          bool          // real etcd takes long, but is mostly idle
+	transient     bool          // the failure is already over when begin returns
 	passwordOnly  bool          // the situation doesn't exist without authentication
 	clientNetwork bool          // the clients' network fails, which takes proxies on real etcd
 	latency       time.Duration // added to each round trip of the clients under test
@@ -32,7 +33,7 @@ var situations = []situation{
 	{name: "healthy", healthy: true, begin: func(*world) func() { return nil }},
 	{name: "distant and shared with other applications", healthy: true, clientNetwork: true, latency: 40 * time.Millisecond, begin: share},
 
-	{name: "rolling restart", slow: true, begin: func(w *world) func() {
+	{name: "rolling restart", slow: true, transient: true, begin: func(w *world) func() {
 		for m := range members {
 			w.stop(m)
 			w.start(m)
@@ -53,7 +54,7 @@ var situations = []situation{
 		return freeze(w, follower)
 	}},
 
-	{name: "client pauses briefly", clientNetwork: true, begin: func(w *world) func() {
+	{name: "client pauses briefly", clientNetwork: true, transient: true, begin: func(w *world) func() {
 		w.stall(subjects)
 		time.Sleep(time.Second)
 		w.heal(subjects)

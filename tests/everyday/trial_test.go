@@ -114,6 +114,16 @@ func closeInTime(c locker.Client) error {
 	}
 }
 
+// endure runs the checks that apply during an outage.
+func (t *trial) endure(s situation) error {
+	if !s.othersProceed || t.ttl > t.duration {
+		return t.giveUp()
+	}
+	yielded := make(chan error)
+	go func() { yielded <- t.yield() }()
+	return errors.Join(t.giveUp(), <-yielded)
+}
+
 // giveUp expects both the paused call and a new one to return promptly during an outage.
 func (t *trial) giveUp() error {
 	limit := func(u *use) time.Duration {
@@ -148,10 +158,18 @@ func (t *trial) yield() error {
 	return errors.Join(r.Err, r.Unlock())
 }
 
-// recoverBy expects the client to acquire a lock again by the deadline.
-func (t *trial) recoverBy(deadline time.Time) error {
+// recover expects the call to succeed after an outage.
+func (t *trial) recover(deadline time.Time) error {
+	if err := t.recoverBy(t.client, deadline); err != nil {
+		return err
+	}
+	return errors.Join(t.complete(t.client), closeInTime(t.client))
+}
+
+// recoverBy expects a client to acquire a lock again by the deadline.
+func (w *world) recoverBy(c locker.Client, deadline time.Time) error {
 	for {
-		r := t.client.WaitAtMost(max(time.Until(deadline), 1)).Lock(t.newName(), ours, nil)
+		r := c.WaitAtMost(max(time.Until(deadline), 1)).Lock(w.newName(), ours, nil)
 		if r.Msg == locker.Success {
 			return nil
 		}

@@ -2,7 +2,6 @@ package everyday
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"sync"
@@ -65,10 +64,11 @@ type world struct {
 	rival    locker.Client
 	holder   locker.Client // the rival of the paused calls
 	names    atomic.Int64
+	struck   chan struct{} // closed once the failure is in place, in situations with quorum
 }
 
 func newWorld(t *testing.T, c cluster, password bool) *world {
-	w := &world{cluster: c, t: t, password: password}
+	w := &world{cluster: c, t: t, password: password, struck: make(chan struct{})}
 	config := locker.Config(c.endpoints(bystanders), timeout)
 	if password {
 		anonymous := w.connectEtcd(config)
@@ -111,18 +111,35 @@ func (w *world) newName() string { return fmt.Sprintf("%s%06d", prefix, w.names.
 // follower returns a member that is not the etcd leader.
 func (w *world) follower() int { return (w.leader() + 1 + int(*seed%2)) % members }
 
+// A participant is a trial of a call or of a command. Its methods are the steps of a situation.
+type participant interface {
+	fmt.Stringer
+	prepare(situation) error // before the failure
+
+	// While etcd has quorum:
+	succeed() error          // starts and finishes during the failure
+	survive(situation) error // finishes what prepare started
+
+	// In an outage:
+	endure(situation) error
+	recover(deadline time.Time) error // after the outage
+}
+
 // run takes all trials through a situation together.
-func (w *world) run(s situation, trials []*trial) {
-	for i, t := range trials {
+func (w *world) run(s situation, callTrials []*trial, commandTrials ...participant) {
+	var trials []participant
+	for i, t := range callTrials {
 		t.restarts = (i+int(*seed%3))%3 == 0
+		trials = append(trials, t)
 	}
+	trials = append(trials, commandTrials...)
 	w.complaints() // discards those about starting the cluster
 	ttl := time.Minute
 	if s.holderLost {
 		ttl = holderTTL
 	}
 	w.rival, w.holder = w.connectRival(bystanders, time.Minute), w.connectRival(holders, ttl)
-	w.each(trials, "before", w.spread, func(t *trial) error { return t.prepare(s) })
+	w.each(trials, "before", w.spread, func(t participant) error { return t.prepare(s) })
 	if s.outage {
 		w.runOutage(s, trials)
 	} else {
@@ -142,11 +159,16 @@ func (w *world) run(s situation, trials []*trial) {
 
 // runWithQuorum expects every call to succeed and every lock to survive. The failure lasts until
 // the clients are closed.
-func (w *world) runWithQuorum(s situation, trials []*trial) {
+func (w *world) runWithQuorum(s situation, trials []participant) {
 	var end func()
 	var failing sync.WaitGroup
 	failing.Go(func() {
+		strike := sync.OnceFunc(func() { close(w.struck) })
+		if s.transient {
+			strike()
+		}
 		end = s.begin(w)
+		strike()
 		time.Sleep(w.duration)
 	})
 	defer func() {
@@ -155,38 +177,26 @@ func (w *world) runWithQuorum(s situation, trials []*trial) {
 			end()
 		}
 	}()
-	w.each(trials, "during", w.spread, (*trial).succeed)
+	w.each(trials, "during", w.spread, participant.succeed)
 	failing.Wait()
-	w.each(trials, "paused call", 0, func(t *trial) error { return t.survive(s) })
+	w.each(trials, "paused call", 0, func(t participant) error { return t.survive(s) })
 }
 
 // runOutage expects calls to return promptly while etcd is unavailable, and to succeed afterward.
-func (w *world) runOutage(s situation, trials []*trial) {
+func (w *world) runOutage(s situation, trials []participant) {
 	end := sync.OnceFunc(s.begin(w))
 	defer end()
 	over := time.After(w.duration)
-	w.each(trials, "during", 0, func(t *trial) error {
-		if !s.othersProceed || t.ttl > w.duration {
-			return t.giveUp()
-		}
-		yielded := make(chan error)
-		go func() { yielded <- t.yield() }()
-		return errors.Join(t.giveUp(), <-yielded)
-	})
+	w.each(trials, "during", 0, func(t participant) error { return t.endure(s) })
 	<-over
 	end()
 	deadline := time.Now().Add(recovery)
-	w.each(trials, "after", 0, func(t *trial) error {
-		if err := t.recoverBy(deadline); err != nil {
-			return err
-		}
-		return errors.Join(t.complete(t.client), closeInTime(t.client))
-	})
+	w.each(trials, "after", 0, func(t participant) error { return t.recover(deadline) })
 }
 
 // each runs one step of all trials concurrently, and stops the test if any of them fails. Half of
 // the trials start right away, and the others at a random time within spread.
-func (w *world) each(trials []*trial, step string, spread time.Duration, do func(*trial) error) {
+func (w *world) each(trials []participant, step string, spread time.Duration, do func(participant) error) {
 	random := rand.New(rand.NewPCG(*seed, uint64(len(w.t.Name()+step))))
 	var all sync.WaitGroup
 	for _, t := range trials {
