@@ -1,7 +1,8 @@
 // Package everyday is the gate for a healthy cluster and for everyday failures. It runs every call
 // of the API (calls_test.go) with every client setup (setups_test.go) in every situation
 // (situations_test.go), and holds them all to the same expectations (trial_test.go). There are no
-// exemptions: if one combination fails, fix the library.
+// exemptions: if one combination fails, fix the library. On real etcd, every subcommand of the
+// locker command (commands_test.go) goes through the same situations (invocation_test.go).
 //
 // TestVirtual runs the full matrix against an in-memory cluster in virtual time. TestReal runs each
 // situation against three real etcd members. TestCosts compares the requests and logins of each
@@ -17,8 +18,11 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"regexp"
+	"runtime"
 	"runtime/debug"
 	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -31,7 +35,8 @@ import (
 
 var (
 	seed = flag.Uint64("seed", 1, "decides when each client connects and calls, and which setup a call uses on real etcd")
-	full = flag.Bool("full", false, "on real etcd, run every call in every situation, with and without authentication")
+	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with and without authentication")
+	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
 )
 
 // ttls are the default TTL and the recommended one.
@@ -70,11 +75,14 @@ func TestVirtual(t *testing.T) {
 // TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full,
 // each failure gets half of the calls, and only the setups with a password, the harder case.
 func TestReal(t *testing.T) {
+	binary := buildLocker(t)
+	t.Run("every subcommand has a row", func(t *testing.T) { testEverySubcommandHasARow(t, binary) })
+
 	var healthy, slow, others []func()
 	for i, situation := range situations {
 		for auth, password := range map[string]bool{"password": true, "anonymous": false} {
 			run := func() {
-				t.Run(situation.name+"/"+auth, func(t *testing.T) { runReal(t, situation, password, uint64(i)) })
+				t.Run(situation.name+"/"+auth, func(t *testing.T) { runReal(t, binary, situation, password, uint64(i)) })
 			}
 			switch {
 			case !password && (situation.passwordOnly || i > 0 && !*full):
@@ -96,7 +104,7 @@ func TestReal(t *testing.T) {
 	background.Wait()
 }
 
-func runReal(t *testing.T, s situation, password bool, salt uint64) {
+func runReal(t *testing.T, binary string, s situation, password bool, salt uint64) {
 	w := newWorld(t, newRealCluster(t, s), password)
 	w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
 	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != password })
@@ -107,5 +115,22 @@ func runReal(t *testing.T, s situation, password bool, salt uint64) {
 			trials = append(trials, &trial{world: w, call: calls[i], setup: setup, ttl: ttl})
 		}
 	}
-	w.run(s, trials)
+	w.run(s, trials, commandTrials(w, binary, s, salt)...)
+}
+
+// commandTrials selects the commands for a situation. Without -full, a failure gets a quarter of
+// them, unless it leaves a member that accepts connections but cannot serve them: that is where a
+// request that bypasses the library's failover hangs.
+func commandTrials(w *world, binary string, s situation, salt uint64) (trials []participant) {
+	all := *full || s.healthy || strings.Contains(s.name, "partitioned") || strings.Contains(s.name, "frozen")
+	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(commands)) {
+		if commands[i].subcommand() == "top" && runtime.GOOS != "linux" {
+			continue // see openTerminal
+		}
+		t := &commandTrial{world: w, binary: binary, command: commands[i], stagger: time.Duration(len(trials)+1) * 50 * time.Millisecond}
+		if *only == "" && (all || n < len(commands)/4) || *only != "" && regexp.MustCompile(*only).MatchString(t.String()) {
+			trials = append(trials, t)
+		}
+	}
+	return trials
 }
