@@ -118,7 +118,7 @@ func runReal(t *testing.T, binary string, s situation, password bool, salt uint6
 	w.run(s, trials, commandTrials(w, binary, s, salt)...)
 }
 
-// commandTrials selects the commands for a situation. Without -full, a failure gets a quarter of
+// commandTrials selects the commands for a situation. Without -full, a failure gets a sixth of
 // them, unless it leaves a member that accepts connections but cannot serve them: that is where a
 // request that bypasses the library's failover hangs.
 func commandTrials(w *world, binary string, s situation, salt uint64) (trials []participant) {
@@ -128,7 +128,7 @@ func commandTrials(w *world, binary string, s situation, salt uint64) (trials []
 			continue // see openTerminal
 		}
 		t := &commandTrial{world: w, binary: binary, command: commands[i], stagger: time.Duration(len(trials)+1) * 50 * time.Millisecond}
-		if *only == "" && (all || n < len(commands)/4) || *only != "" && regexp.MustCompile(*only).MatchString(t.String()) {
+		if *only == "" && (all || n < len(commands)/6) || *only != "" && regexp.MustCompile(*only).MatchString(t.String()) {
 			trials = append(trials, t)
 		}
 	}

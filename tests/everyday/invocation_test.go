@@ -145,6 +145,7 @@ func (in *invocation) spawn(line string) (*process, error) {
 		args = append(args, "--", "sh", "-c", job)
 	}
 	env := []string{"PATH=" + os.Getenv("PATH"), "TERM=xterm", "TZ=UTC", "ETCDCTL_ENDPOINTS=" + strings.Join(t.endpoints(subjects), ",")}
+	env = append(env, "GOMAXPROCS=1") // idle scheduler threads waste CPU time that the clusters need
 	if t.password {
 		env = append(env, "ETCDCTL_USER="+user, "ETCDCTL_PASSWORD="+etcdtest.PasswordOf(user))
 	}
