@@ -260,3 +260,14 @@ func forget(t *testing.T, name string) {
 func forceRelease() string {
 	return "locker release -force -endpoints " + strings.Join(machines, ",") + " "
 }
+
+// Timeouts that aren't positive mean the default for every request, including those about the tick.
+func TestOnce_ZeroTimeouts(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	t.Cleanup(func() { forget(t, name) })
+	p := start(t, machines, "run", "-command-timeout", "0", "-dial-timeout", "-1s", "-every", "24h", name, "--", "echo", "runs")
+	require.Zero(t, p.status(t))
+	require.Equal(t, "runs\n", p.all(t))
+	require.Zero(t, start(t, machines, "check", "-command-timeout", "0", name).status(t))
+}

@@ -91,7 +91,7 @@ func (c *Settings) Flags() *flag.FlagSet {
 	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "no TLS if there is no certificate and no address begins with https")
 	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "do not check the servers' certificates")
 	f.Var(&c.DialTimeout, "dial-timeout", "`time` for the dialling of a member")
-	f.Var(&c.Timeout, "command-timeout", "`time` for each request")
+	f.Var(&c.Timeout, "command-timeout", "`time` for each request; 0 means the default")
 	f.VisitAll(func(f *flag.Flag) { cli.OnSet(f, func(string) { c.given[f.Name] = true }) })
 	return f
 }
