@@ -21,7 +21,7 @@ type Keyspace struct {
 
 // Read returns the keys of the selected locks and jobs, including the blockers.
 func Read(ctx context.Context, c *connect.Conn, s Selection) (Keyspace, error) {
-	kvs, err := c.Etcd.Scan(ctx, s.Prefix, s.need)
+	kvs, err := c.Etcd.Scan(ctx, s.Prefix, s.Need)
 	k := Keyspace{s, make(map[string]*mvccpb.KeyValue, len(kvs))}
 	k.Add(kvs)
 	if err == nil {
@@ -54,7 +54,7 @@ func (k Keyspace) Add(kvs []*mvccpb.KeyValue) {
 // belongs to another application.
 func (k Keyspace) Apply(e etcd.Event) {
 	key := string(e.KV.Key)
-	switch old, need := k.KVs[key], k.need(key); {
+	switch old, need := k.KVs[key], k.Need(key); {
 	case old != nil && old.ModRevision >= e.KV.ModRevision:
 	case e.Deleted:
 		delete(k.KVs, key)

@@ -41,9 +41,9 @@ func (s Selection) has(name string) bool {
 	return strings.HasPrefix(name, s.Prefix) && (s.pattern == nil || s.pattern.MatchString(name))
 }
 
-// need reports whether a key may belong to a selected lock or job. A key without a lease is also of
+// Need reports whether a key may belong to a selected lock or job. A key without a lease is also of
 // interest if the user named it, because it blocks the lock with that name.
-func (s Selection) need(key string) etcd.Need {
+func (s Selection) Need(key string) etcd.Need {
 	if job, isJob := keys.JobOf(key); isJob && s.has(job) || key == s.Prefix && s.pattern == nil {
 		return etcd.Always
 	}
