@@ -1,0 +1,74 @@
+package top
+
+import (
+	"unicode"
+	"unicode/utf8"
+
+	"golang.org/x/text/width"
+)
+
+const ellipsis = "…"
+
+// runeWidth returns how many terminal columns r occupies.
+func runeWidth(r rune) int {
+	switch {
+	case r < utf8.RuneSelf:
+		return 1
+	case unicode.In(r, unicode.Mn, unicode.Me, unicode.Cf):
+		return 0
+	case 0x1160 <= r && r <= 0x11ff: // Hangul vowels and final consonants join the preceding letter
+		return 0
+	}
+	if kind := width.LookupRune(r).Kind(); kind == width.EastAsianWide || kind == width.EastAsianFullwidth {
+		return 2
+	}
+	return 1
+}
+
+// textWidth returns how many terminal columns text occupies.
+func textWidth(text string) (n int) {
+	for _, r := range text {
+		n += runeWidth(r)
+	}
+	return n
+}
+
+// shorten fits text into a number of columns by replacing its middle with an ellipsis. Names and
+// holders tend to differ at the end, so the end gets any odd column.
+func shorten(text string, columns int) string {
+	if textWidth(text) <= columns {
+		return text
+	}
+	if columns < 1 {
+		return ""
+	}
+	head := prefixWithin(text, (columns-1)/2)
+	return head + ellipsis + suffixWithin(text, columns-1-textWidth(head))
+}
+
+// prefixWithin returns the longest prefix of text that fits into a number of columns.
+func prefixWithin(text string, columns int) string {
+	for i, r := range text {
+		if columns -= runeWidth(r); columns < 0 {
+			return text[:i]
+		}
+	}
+	return text
+}
+
+// suffixWithin returns the longest suffix of text that fits into a number of columns and doesn't
+// begin with a combining mark.
+func suffixWithin(text string, columns int) string {
+	start := len(text)
+	for i := len(text); i > 0; {
+		r, size := utf8.DecodeLastRuneInString(text[:i])
+		w := runeWidth(r)
+		if columns -= w; columns < 0 {
+			break
+		}
+		if i -= size; w > 0 {
+			start = i
+		}
+	}
+	return text[start:]
+}
