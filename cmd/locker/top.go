@@ -9,13 +9,27 @@ import (
 
 var topCommand = command{
 	name: "top", synopsis: "[PREFIX]",
-	summary: "show the locks of locker list live, as top shows processes",
+	summary: "show a live view of locks, waiters and jobs",
 	description: `
-Shows who holds which lock and for how long, the first client that waits, when the holder has
-renewed its lease, and when the job has finished. Locks for which most clients wait come first, then
-those that are held for the longest time. >5m is a time since before locker top began. A holder that
-is silent has died, stands still, or is cut off. The arrows, Page Up and Page Down scroll, and q
-ends.`,
+Shows the locks and jobs whose names begin with PREFIX. If there are none at startup, each * in
+PREFIX matches any text, as in locker list. Locks with the most waiters come first, then those held
+the longest, then idle jobs.
+
+  HOLDER    who holds the lock, or who last ran an idle job. "no lease" marks a key that blocks
+            the lock until someone deletes it.
+  HELD      for how long. >5m means at least 5m: top did not see the acquisition.
+  WAITING   the number of waiters, then the first one and how long it has waited.
+  RENEWED   when the holder last renewed its lease. A "silent" holder has crashed, is paused or
+            cannot reach etcd. "unknown" means that an etcd leader election reset the lease.
+  LAST RUN  when the job last finished, or its last tick if that time was not recorded.
+
+A read-write lock, a semaphore or a Share takes one row, which shows its oldest acquisition and its
+least recently renewed lease, and names a silent holder if there is one. A semaphore's slots are
+listed beneath it if they fit. For a Share, "10/12, 3 replicas" means that 10 of its 12 partitions
+are assigned. The status line counts every reader, slot and partition as held, and begins with
+STALE whenever the screen may be out of date.
+
+Scroll with the arrow keys, Page Up, Page Down, Home and End. Press q to quit.`,
 	setUp: func(in *invocation) func([]string) error {
 		return func(args []string) error {
 			if len(args) > 1 {

@@ -10,8 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A live view shows a lock when a client acquires it, and leaves the terminal as it was, however it
-// ends.
+// locker top shows a lock once a client acquires it, ignores F2, and restores the terminal however
+// it exits.
 func TestTop(t *testing.T) {
 	t.Parallel()
 	for what, test := range map[string]struct {
@@ -36,9 +36,11 @@ func TestTop(t *testing.T) {
 				return fmt.Sprintf("%+v", *settings)
 			}
 			before := settings()
-			p := launchOn(t, master, slave, program, "top", name)
+			p := launchOn(t, master, slave, program, "top", name+"*")
 			p.awaitOutput(t, "0 held")
 			require.NotEqual(t, before, settings())
+			_, err = master.WriteString("\x1bOQ")
+			require.NoError(t, err)
 			hold(t, "-value", "a\x1b[31mlien", name)
 			p.awaitOutput(t, `"a\x1b[31mlien"`)
 			start(t, machines, "run", "-value", "next", name, "--", "true")

@@ -13,30 +13,24 @@ import (
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
-	"github.com/PumpkinSeed/locker/internal/etcd"
-	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-const (
-	frameInterval = time.Second     // between two frames, if no key is pressed
-	leaseInterval = 2 * time.Second // between two reads of the leases on the screen
+// frameInterval is the longest time between two frames.
+const frameInterval = time.Second
 
-	// restShare bounds the load of a view with thousands of locks that change all the time. After a
-	// read of all keys, or an update, that took d, the next one begins after restShare*d at the
-	// earliest.
-	restShare = 20
-)
-
-// Run shows locks until it is ended.
-func Run(settings *connect.Settings, prefix string) error {
+// Run shows the locks and jobs that pattern selects until the user quits. See [state.Select].
+func Run(settings *connect.Settings, pattern string) error {
 	c, err := settings.Connect(context.Background(), connect.ReadTTL)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
-	defer c.Etcd.Await()()
-	v := newView(prefix)
+	selection, err := state.Select(context.Background(), c, pattern)
+	if err != nil {
+		return c.Explain(err)
+	}
 	signals := make(chan os.Signal, 16)
 	signal.Notify(signals, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGTSTP, unix.SIGWINCH)
 	defer signal.Stop(signals)
@@ -45,35 +39,33 @@ func Run(settings *connect.Settings, prefix string) error {
 		return err
 	}
 	defer func() {
-		if s != nil { // otherwise the terminal has gone while this program was suspended
+		if s != nil { // nil if the terminal went away while the process was suspended
 			s.Close()
 		}
 	}()
 
-	changes := syncutil.NewMailbox[etcd.Event]()
-	defer c.Etcd.Watch(prefix, etcd.WatchOptions{Prefix: true}, changes.Add).Close()
-	opened := changes.Added // later a frame has the changes of a second
-	p := newPoller(c, prefix)
-	defer p.stop()
+	m := startMonitor(c, selection)
+	defer m.stop()
+	var v view
+	var keyboard keyboard
 	ticks := time.NewTicker(frameInterval)
 	defer ticks.Stop()
 	for {
 		width, height := s.Size()
-		if err := s.Write(v.frame(width, height, time.Now())); err != nil {
+		if err := s.Write(m.frame(&v, width, height)); err != nil {
 			return err
 		}
 		var err error
 		select {
-		case <-opened:
-			opened = nil
-			err = p.poll(v, changes.Take())
 		case <-ticks.C:
-			err = p.poll(v, changes.Take())
-		case a := <-p.answers:
-			err = p.note(v, a)
+		case <-m.updated:
+		case err = <-m.failed:
 		case typed := <-s.Typed:
-			if v.press(typed) {
-				return nil
+			for _, a := range keyboard.decode(typed, time.Now()) {
+				if a == quit {
+					return nil
+				}
+				v.scroll(a)
 			}
 		case signal := <-signals:
 			switch signal {

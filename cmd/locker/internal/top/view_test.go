@@ -14,136 +14,192 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
-	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-var control = regexp.MustCompile(`\x1b\[(\d*)([A-Z])`)
+var controlSequence = regexp.MustCompile(`^\x1b\[(\d*)([GHJK])`)
 
-// painted returns the lines of a frame as a terminal shows them, without spaces at the end.
-func painted(t *testing.T, frame string) (lines []string) {
+// paint returns the lines that a terminal shows after a frame, without trailing spaces. As on a
+// real terminal, the cursor stays on the last column after writing to it, so an erase that follows
+// removes that character.
+func paint(t *testing.T, frame string, width int) (lines []string) {
 	t.Helper()
-	for _, text := range strings.Split(frame, "\r\n") {
-		line, column := []rune{}, 0
+	for text := range strings.SplitSeq(frame, "\r\n") {
+		cells, cursor := make([]string, width), 0
+		erase := func() {
+			for i := min(cursor, width-1); i < width; i++ {
+				cells[i] = " "
+			}
+		}
 		for text != "" {
-			if m := control.FindStringSubmatchIndex(text); m != nil && m[0] == 0 {
-				if text[m[4]] == 'G' {
-					column, _ = strconv.Atoi(text[m[2]:m[3]])
-					column--
-				} else if text[m[4]] == 'K' {
-					line = line[:min(column, len(line))]
+			if m := controlSequence.FindStringSubmatch(text); m != nil {
+				switch m[2] {
+				case "G":
+					cursor, _ = strconv.Atoi(m[1])
+					cursor--
+				case "J", "K":
+					erase()
 				}
-				text = text[m[1]:]
+				text = text[len(m[0]):]
 				continue
 			}
-			r := []rune(text)[0]
-			require.False(t, unicode.IsControl(r), "%q", frame)
-			for len(line) <= column {
-				line = append(line, ' ')
+			r, size := utf8.DecodeRuneInString(text)
+			w := runeWidth(r)
+			if unicode.IsControl(r) || cursor+w > width {
+				t.Fatalf("%q doesn't belong in column %d of %d: %q", r, cursor+1, width, frame)
 			}
-			line[column] = r
-			if column++; r >= 0x1100 { // a wide character
-				line, column = append(line[:column], 0), column+1
+			if w == 0 {
+				cells[max(0, cursor-1)] += string(r)
+			} else {
+				cells[cursor+w-1] = ""
+				cells[cursor] = string(r)
 			}
-			text = text[len(string(r)):]
+			cursor, text = cursor+w, text[size:]
 		}
-		lines = append(lines, strings.TrimRight(string(line), " "))
+		lines = append(lines, strings.TrimRight(strings.Join(cells, ""), " "))
+	}
+	if n := len(lines) - 1; lines[n] == "" {
+		return lines[:n]
 	}
 	return lines
 }
 
-func put(key, value string, revision, lease int64) *mvccpb.KeyValue {
-	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: revision, ModRevision: revision, Lease: lease}
-}
-
-func byKey(kvs ...*mvccpb.KeyValue) map[string]*mvccpb.KeyValue {
-	all := map[string]*mvccpb.KeyValue{}
-	for _, kv := range kvs {
-		all[string(kv.Key)] = kv
+// squeeze reduces the gaps between cells to "|".
+func squeeze(lines []string) (squeezed []string) {
+	for _, l := range lines {
+		squeezed = append(squeezed, gutters.ReplaceAllString(l, "|"))
 	}
-	return all
+	return squeezed
 }
 
-// The locks for which most clients wait come first, then the oldest ones, and then the jobs that do
-// not run. A time is exact if the view has seen the beginning.
-func TestView(t *testing.T) {
-	began := time.Date(2026, 5, 1, 2, 0, 0, 0, time.Local)
-	v := newView("")
-	v.read(byKey(
-		put("new", "c", 9, 0xc), put("old", "b", 3, 0xb), put("wanted", "a", 7, 0xa),
-		put("wanted/.waiting/d", "d", 8, 0xd), put("wanted/.waiting/e", "e", 10, 0xe),
-		put("catalog/.rw/reader/1", "r1", 4, 0xf1), put("catalog/.rw/reader/2", "r2", 5, 0xf2),
-		put("old/.once", "2026-05-01T00:00:00Z", 2, 0), put("mail/.once", "1970-01-01T00:00:00.000000052Z", 1, 0), put("other", "program", 1, 0),
-	), began)
-	v.apply(etcd.Event{KV: put("fresh", "f", 11, 0xf)}, began.Add(time.Minute))
-	v.apply(etcd.Event{KV: put("new", "", 12, 0), Deleted: true}, began.Add(time.Minute))
-	v.apply(etcd.Event{KV: put("old", "late event", 2, 0xb)}, began.Add(time.Minute))
-	v.update()
-	v.leases = map[int64]state.Lifetime{0xa: {Granted: 15 * time.Second, Age: 2 * time.Second}, 0xb: {Granted: 15 * time.Second, Age: 11 * time.Second}}
-	v.answered(nil, began)
-	now := began.Add(3 * time.Minute)
+var (
+	gutters = regexp.MustCompile(`  +`)
+	epoch   = time.Date(2026, 5, 1, 2, 0, 0, 0, time.UTC)
+)
+
+func viewOf(m *mirror) *view {
+	var v view
+	v.setRows(fold(m.snapshot()))
+	return &v
+}
+
+func screen(t *testing.T, v *view, width, height int, after time.Duration) []string {
+	t.Helper()
+	return squeeze(paint(t, v.frame(width, height, epoch.Add(after)), width))
+}
+
+func renewedAgo(seconds time.Duration) state.Lifetime {
+	return state.Lifetime{Granted: 15 * time.Second, Age: seconds * time.Second}
+}
+
+func TestView_Rows(t *testing.T) {
+	m := mirrorOf(
+		kv("mail/.once", "1970-01-01T00:00:00.000000052Z", 1, 0),
+		kv("backup/.once", "2026-05-01T00:00:00Z", 2, 0),
+		kv("backup/.once/run", keys.FormatRun(epoch, epoch, "db-2"), 2, 0),
+		kv("old", "a", 3, 0xa), kv("old/.once", "2026-05-01T00:00:00Z", 1, 0),
+		kv("doc/.rw/reader/1", "r1", 4, 0xb1), kv("doc/.rw/reader/2", "r2", 5, 0xb2),
+		kv("doc/.rw/door/.waiting/b4", "read r3", 6, 0xb4), kv("doc/.rw/door", "write w", 7, 0xb3),
+		kv("pool/.slots/#2", "p2", 8, 0xc2), kv("pool/.slots/#0", "p0", 9, 0xc0),
+		kv("pool/.slots/.waiting/c3", "3 p3", 10, 0xc3),
+		kv("feed/.slots/#0", "f1", 11, 0xd1), kv("feed/.slots/#1", "f1", 12, 0xd1),
+		kv("feed/.slots/replicas/.slots/#20001", "4 f1", 13, 0xd1),
+		kv("feed/.slots/replicas/.slots/#20002", "4 f2", 14, 0xd2),
+		kv("stuck", "x", 15, 0), kv("stuck/.waiting/e", "e", 16, 0xe),
+	)
+	m.apply(put("new", "n", 101, 0xf), epoch.Add(time.Minute))
+	v := viewOf(m)
+	v.lifetimes = lifetimes{
+		0xa: {Granted: 15 * time.Second, Reset: true}, 0xb1: renewedAgo(1), 0xb2: renewedAgo(11),
+		0xc0: renewedAgo(4), 0xc2: renewedAgo(2), 0xd1: renewedAgo(1), 0xd2: renewedAgo(9), 0xf: {},
+	}
 	require.Equal(t, []string{
-		"02:03:00  4 held, 2 waiting  q: quit",
-		"NAME     HOLDER         HELD  WAITING   RENEWED     LAST FINISHED RUN",
-		"wanted   a              >3m   2: d >3m  2s ago",
-		"old      b              >3m             silent 11s  for " + job.ShowTick(time.Date(2026, 5, 1, 0, 0, 0, 0, time.UTC)),
-		"catalog  2 readers: r1  >3m",
-		"fresh    f              2m",
-		"mail                                                for 52",
-	}, painted(t, v.frame(120, 20, now)))
+		"02:03:00|8 held, 4 waiting, 1 blocked|q: quit",
+		"NAME|HOLDER|HELD|WAITING|RENEWED|LAST RUN",
+		"doc|2 readers: r2|>3m|2: writer w >3m|silent 11s",
+		"pool|2 slots|>3m|1: p3 >3m|4s ago",
+		"|#0|p0|>3m|4s ago",
+		"|#2|p2|>3m|2s ago",
+		"stuck|no lease: x|1: e >3m|never",
+		"old|a|>3m|unknown|tick 2h ago",
+		"feed|2/4: f2|>3m|silent 9s",
+		"new|n|2m|expired",
+		"backup|last: db-2|3m ago",
+		"mail|tick 52",
+	}, screen(t, v, 80, 24, 3*time.Minute))
+	require.Equal(t, []int64{0xa, 0xf, 0xb1, 0xb2, 0xc0, 0xc2, 0xd1, 0xd2}, v.visibleLeases())
 
-	require.Equal(t, "NAME     HOLDER         HELD", painted(t, v.frame(36, 20, now))[1])
-	v.read(v.keys.KVs, now) // a later read forgets no beginning
-	v.update()
-	require.Contains(t, painted(t, v.frame(120, 20, now))[5], "fresh    f              2m")
-	v.answered(fmt.Errorf("x"), now)
-	require.Contains(t, v.frame(120, 20, now), "as of 02:00:00: etcd does not answer")
+	v.lifetimes[0xc0] = renewedAgo(8)
+	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|silent 8s", screen(t, v, 80, 11, 3*time.Minute)[3], "no room for the slots")
 }
 
-// Whatever its size, a terminal shows as many lines and columns as it has, and no control
-// characters of users. Thousands of locks are scrolled.
+// A writer waits from when it joins the queue, and holds the lock from when the last reader leaves.
+func TestView_WriterAges(t *testing.T) {
+	for _, deleteFirst := range []bool{true, false} {
+		m := mirrorOf(kv("doc/.rw/reader/1", "r1", 1, 1), kv("doc/.rw/reader/2", "r2", 2, 2))
+		m.apply(put("doc/.rw/door/.waiting/3", "write w", 101, 3), epoch)
+		leave, enter := del("doc/.rw/door/.waiting/3", 102), put("doc/.rw/door", "write w", 102, 3)
+		if !deleteFirst {
+			leave, enter = enter, leave
+		}
+		m.apply(leave, epoch.Add(time.Minute))
+		m.apply(enter, epoch.Add(time.Minute))
+		m.apply(del("doc/.rw/reader/1", 103), epoch.Add(2*time.Minute))
+		require.Equal(t, "doc|reader r2|>3m|1: writer w 3m", screen(t, viewOf(m), 80, 24, 3*time.Minute)[2])
+		m.apply(del("doc/.rw/reader/2", 104), epoch.Add(4*time.Minute))
+		require.Equal(t, "doc|writer w|1m", screen(t, viewOf(m), 80, 24, 5*time.Minute)[2])
+	}
+}
+
+func TestView_FullLineKeepsItsLastCharacter(t *testing.T) {
+	name := "shop/" + strings.Repeat("long/", 20)
+	v := viewOf(mirrorOf(
+		kv(name+"1", "db-2.fra.example.com:4711", 1, 1), kv(name+"1/.once", "1970-01-01T00:00:00.000004711Z", 2, 0),
+	))
+	for _, height := range []int{3, 24} { // as the last line of the screen, and above blank lines
+		line := paint(t, v.frame(80, height, epoch), 80)[2]
+		require.Equal(t, 80, textWidth(line))
+		require.Regexp(t, `^shop/\S*…\S*/1  db-2\S*:4711 .* tick 4711$`, line)
+	}
+}
+
+func TestView_StaleFitsAnyWidth(t *testing.T) {
+	v := viewOf(mirrorOf())
+	v.stale, v.confirmed = "etcd is not responding: "+strings.Repeat("x", 100), epoch
+	for width := len("STALE"); width < 200; width++ {
+		require.Regexp(t, `^STALE( for 12s|$)`, screen(t, v, width, 24, 12*time.Second)[0])
+	}
+}
+
+// A frame fits a terminal of any size, and passes on no control characters from names or values.
 func TestView_Sizes(t *testing.T) {
-	v, random := newView(""), rand.New(rand.NewPCG(1, 1))
 	var kvs []*mvccpb.KeyValue
-	for i, text := range shelltest.RandomTexts(3000) {
-		kvs = append(kvs, put(fmt.Sprint(i, text), text, int64(i+1), int64(i+1)))
+	for i, text := range shelltest.RandomTexts(300) {
+		suffix := []string{"", "/.slots/#1", "/.rw/reader/1", "/.waiting/1"}[i%4]
+		kvs = append(kvs, kv(fmt.Sprint(i, text, suffix), text+"e\u0301"+text, int64(i+1), 1))
 	}
-	v.read(byKey(kvs...), time.Now())
-	v.update()
-	for range 100 {
-		width, height := 1+random.IntN(200), 1+random.IntN(60)
-		lines := painted(t, v.frame(width, height, time.Now()))
-		require.Len(t, lines, height)
-		for _, line := range lines {
-			require.LessOrEqual(t, utf8.RuneCountInString(line), width, "%q", line)
-		}
-		for range random.IntN(3) {
-			for sequence := range moves {
-				require.False(t, v.press(sequence))
-			}
-		}
-		require.LessOrEqual(t, v.first, len(v.rows)-v.height)
+	v, random := viewOf(mirrorOf(kvs...)), rand.New(rand.NewPCG(1, 1))
+	for width := 1; width <= 120; width++ {
+		height := 1 + random.IntN(30)
+		require.Len(t, paint(t, v.frame(width, height, epoch), width), height)
+		v.scroll(action(random.IntN(int(toEnd) + 1)))
 	}
-	v.frame(80, 24, time.Now())
-	require.False(t, v.press("G"))
-	require.Equal(t, len(v.rows)-22, v.first)
-	require.True(t, v.press("\x1b[A\x1b[Ajq"))
-	require.Equal(t, len(v.rows)-23, v.first)
+	v.frame(80, 24, epoch)
+	v.scroll(toEnd)
+	v.scroll(lineDown)
+	v.scroll(pageUp)
+	require.Contains(t, screen(t, v, 80, 24, 0)[0], "rows 257-278 of 300")
 }
 
 func BenchmarkView(b *testing.B) {
-	v := newView("")
 	var kvs []*mvccpb.KeyValue
 	for i := range 50000 {
-		kvs = append(kvs, put(fmt.Sprintf("orders/%06d", i), "web-1:4711", int64(i+1), int64(i%1000+1)))
+		kvs = append(kvs, kv(fmt.Sprintf("orders/%06d", i), "web-1:4711", int64(i+1), int64(i%1000+1)))
 	}
-	v.read(byKey(kvs...), time.Now())
-	v.update()
-	for i := 0; b.Loop(); i++ {
-		v.apply(etcd.Event{KV: put("orders/000001", "x", int64(100000+i), 1)}, time.Now())
-		v.update()
-		v.frame(80, 24, time.Now())
+	m := mirrorOf(kvs...)
+	for b.Loop() {
+		viewOf(m).frame(80, 24, epoch)
 	}
 }

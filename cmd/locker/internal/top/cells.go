@@ -1,0 +1,154 @@
+package top
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+)
+
+type lifetimes = map[int64]state.Lifetime
+
+// line returns the cells of a row. expanded reports whether its slots are listed beneath it.
+func (r *row) line(leases lifetimes, expanded bool, now time.Time) (l line) {
+	renewed, silent := renewal(r.members(), leases)
+	l[nameColumn].text = show.Word(r.name)
+	l[holderColumn] = r.holderCell(silent, expanded)
+	l[renewedColumn].head = renewed
+	l[lastRunColumn].head = lastRun(r.last, now)
+	if r.kind == blocked {
+		l[renewedColumn].head = "never"
+	} else if len(r.holders) > 0 {
+		l[heldColumn].head = r.holders[0].since.age(now)
+	}
+	if len(r.waiters) > 0 {
+		first := r.waiters[0]
+		l[waitingColumn] = cell{head: fmt.Sprintf("%d: ", len(r.waiters)), note: first.role(), text: show.Text(first.value)}
+		if !first.since.at.IsZero() {
+			l[waitingColumn].tail = " " + first.since.age(now)
+		}
+	}
+	return l
+}
+
+// slotLine returns the cells for one holder of a semaphore.
+func slotLine(c client, leases lifetimes, now time.Time) (l line) {
+	l[nameColumn].head = fmt.Sprintf("  #%d", c.slot)
+	l[holderColumn].text = show.Text(c.value)
+	l[heldColumn].head = c.since.age(now)
+	l[renewedColumn].head, _ = renewal([]client{c}, leases)
+	return l
+}
+
+// role returns the word that precedes the value of a reader or a writer.
+func (c client) role() string {
+	switch c.mode {
+	case state.Reading:
+		return "reader "
+	case state.Writing:
+		return "writer "
+	}
+	return ""
+}
+
+// holderCell names the holder. A folded row counts its holders instead, and names the silent one,
+// if any, or else the oldest.
+func (r *row) holderCell(silent *client, expanded bool) cell {
+	named, count := silent, ""
+	if named == nil && len(r.holders) > 0 && r.kind != share {
+		named = &r.holders[0]
+	}
+	switch n := len(r.holders); {
+	case r.kind == share && r.partitions > 0:
+		count = fmt.Sprintf("%d/%d", n, max(n, r.partitions))
+		if silent == nil { // 80 columns have no room for both the count and a name
+			count += ", " + plural(len(r.replicas), "replica")
+		}
+	case r.kind == share:
+		count = plural(len(r.replicas), "replica")
+	case n == 0 && len(r.waiters) == 0 && r.last.Value != "":
+		return cell{head: "last: ", text: show.Text(r.last.Value)}
+	case n == 0:
+		return cell{}
+	case r.kind == blocked:
+		return cell{head: "no lease: ", text: show.Text(named.value)}
+	case r.kind == semaphore:
+		count = plural(n, "slot")
+	case n == 1:
+		return cell{head: named.role(), text: show.Text(named.value)}
+	case r.onlyReaders():
+		count = plural(n, "reader")
+	default: // `locker release` has taken the door
+		count = plural(n, "holder")
+	}
+	if named == nil || expanded {
+		return cell{head: count}
+	}
+	return cell{head: count + ": ", text: show.Text(named.value)}
+}
+
+func (r *row) onlyReaders() bool {
+	for _, c := range r.holders {
+		if c.mode != state.Reading {
+			return false
+		}
+	}
+	return true
+}
+
+// renewal describes the least healthy lease among clients, and returns its client if that client is
+// silent. Unless one is silent, the text is empty until all the leases have been read.
+func renewal(clients []client, leases lifetimes) (text string, silent *client) {
+	var worst state.Lifetime
+	var unread, reset, expired bool
+	for i, c := range clients {
+		switch l, ok := leases[c.lease]; {
+		case !ok:
+			unread = true
+		case l.Granted == 0:
+			expired = true
+		case l.Silent() && (silent == nil || l.Age > worst.Age):
+			worst, silent = l, &clients[i]
+		case silent == nil:
+			reset = reset || l.Reset
+			if l.Age >= worst.Age {
+				worst = l
+			}
+		}
+	}
+	switch {
+	case silent != nil:
+		return worst.String(), silent
+	case expired:
+		return "expired", nil
+	case unread || len(clients) == 0:
+		return "", nil
+	}
+	worst.Reset = reset
+	return worst.String(), nil
+}
+
+// lastRun returns how long ago a run finished. If the job didn't record that, it describes the
+// run's tick.
+func lastRun(r job.Run, now time.Time) string {
+	switch {
+	case r.Tick.IsZero():
+		return ""
+	case !r.Ended.IsZero():
+		return show.Duration(max(0, now.Sub(r.Ended))) + " ago" // the job's host may have a fast clock
+	case job.IsNumber(r.Tick):
+		return "tick " + job.ShowTick(r.Tick)
+	case r.Tick.After(now):
+		return "tick in " + show.Duration(r.Tick.Sub(now))
+	}
+	return "tick " + show.Duration(now.Sub(r.Tick)) + " ago"
+}
+
+func plural(n int, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}

@@ -1,0 +1,106 @@
+package top
+
+import (
+	"maps"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/internal/etcd"
+)
+
+func kv(key, value string, revision, lease int64) *mvccpb.KeyValue {
+	return &mvccpb.KeyValue{Key: []byte(key), Value: []byte(value), CreateRevision: revision, ModRevision: revision, Lease: lease}
+}
+
+func put(key, value string, revision, lease int64) etcd.Event {
+	return etcd.Event{KV: kv(key, value, revision, lease)}
+}
+
+func del(key string, revision int64) etcd.Event {
+	return etcd.Event{KV: kv(key, "", revision, 0), Deleted: true}
+}
+
+func keyspace(kvs ...*mvccpb.KeyValue) state.Keyspace {
+	k := state.Keyspace{KVs: map[string]*mvccpb.KeyValue{}}
+	k.Add(kvs)
+	return k
+}
+
+// mirrorOf returns a mirror whose first scan found kvs at revision 100.
+func mirrorOf(kvs ...*mvccpb.KeyValue) *mirror {
+	m := newMirror(state.Selection{})
+	m.gap(true)
+	m.scanned(keyspace(kvs...), 100, m.beginRead(), epoch)
+	return m
+}
+
+func keysOf(m *mirror) []string { return slices.Sorted(maps.Keys(m.snapshot().KVs)) }
+
+func TestMirror_EventsAroundScan(t *testing.T) {
+	m := mirrorOf()
+	m.gap(false)
+	gaps := m.beginRead()
+	m.apply(put("deleted before the scan", "", 150, 1), epoch)
+	m.apply(del("acquired again", 201), epoch)
+	m.apply(del("released", 203), epoch)
+	m.apply(put("acquired", "", 204, 1), epoch)
+	m.scanned(keyspace(kv("acquired again", "", 202, 1), kv("released", "", 10, 1)), 200, gaps, epoch)
+	m.apply(put("reported late", "", 199, 1), epoch)
+	require.Equal(t, []string{"acquired", "acquired again"}, keysOf(m))
+	require.False(t, m.status().needsScan())
+	require.True(t, m.snapshot().history["acquired"].holding.exact)
+}
+
+func TestMirror_WatchReopensDuringScan(t *testing.T) {
+	m := mirrorOf()
+	gaps := m.beginRead()
+	m.apply(put("deleted while disconnected", "", 201, 1), epoch)
+	m.gap(true)
+	m.scanned(keyspace(), 200, gaps, epoch)
+	require.Empty(t, keysOf(m))
+	require.True(t, m.status().needsScan())
+}
+
+func TestMirror_FailedScan(t *testing.T) {
+	m := mirrorOf(kv("a", "", 1, 1))
+	m.gap(true)
+	m.beginRead()
+	m.apply(put("b", "", 101, 1), epoch)
+	m.abortRead()
+	require.Equal(t, []string{"a", "b"}, keysOf(m))
+	require.True(t, m.status().needsScan())
+}
+
+func TestMirror_RestoredCluster(t *testing.T) {
+	m := mirrorOf(kv("a", "", 90, 1))
+	m.gap(true)
+	gaps := m.beginRead()
+	m.apply(put("b", "", 11, 1), epoch)
+	m.scanned(keyspace(), 10, gaps, epoch)
+	m.apply(put("c", "", 12, 1), epoch)
+	require.Equal(t, []string{"b", "c"}, keysOf(m))
+}
+
+func TestMirror_DropsForeignValues(t *testing.T) {
+	m := mirrorOf()
+	m.beginRead()
+	m.apply(put("app/1", "large", 101, 0), epoch)
+	require.Empty(t, keysOf(m))
+	require.Empty(t, m.journal["app/1"].KV.Value)
+}
+
+func TestMirror_BlockerChangesDuringRead(t *testing.T) {
+	for _, e := range []etcd.Event{del("a", 101), put("a", "newer", 101, 0)} {
+		m := mirrorOf(kv("a/.waiting/1", "", 2, 1))
+		require.Equal(t, []string{"a"}, m.blockers())
+		require.Empty(t, m.blockers(), "nothing has changed")
+		m.beginRead()
+		m.apply(e, epoch)
+		m.blockersRead([]*mvccpb.KeyValue{kv("a", "older", 1, 0)})
+		require.Equal(t, []string{"a"}, m.blockers())
+	}
+}

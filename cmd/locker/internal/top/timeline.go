@@ -1,0 +1,87 @@
+package top
+
+import (
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+// A moment is when top learned of a change. etcd stores no timestamps.
+type moment struct {
+	at    time.Time
+	exact bool // the watch reported the change; otherwise a read found it, and it may be much older
+}
+
+// age returns the time since m, such as "5m", or ">5m" if that is only a lower bound.
+func (m moment) age(now time.Time) string {
+	text := show.Duration(max(0, now.Sub(m.at)))
+	if !m.exact {
+		return ">" + text
+	}
+	return text
+}
+
+// A history records when the owner of a key began to wait and when it acquired the lock. The two
+// differ for a writer, which takes the door of a read-write lock and then waits for the readers.
+type history struct {
+	waiting, holding moment
+}
+
+// A timeline holds the history of each key in the mirror.
+type timeline struct {
+	of map[string]history
+
+	// A handoff deletes a queue entry and puts the lock in one revision. These fields carry the
+	// start of the wait from the deletion to the put.
+	entry    string
+	revision int64
+	waiting  moment
+}
+
+// put records a new version of a key.
+func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
+	key := string(kv.Key)
+	h := history{now, now}
+	if keys.IsRW(key) {
+		entry := keys.Entry(key, kv.Lease)
+		if queued, ok := t.of[entry]; ok {
+			h.waiting = queued.waiting
+		} else if t.entry == entry && t.revision == kv.ModRevision {
+			h.waiting = t.waiting
+		}
+	}
+	t.of[key] = h
+}
+
+// delete records that old was deleted at a revision, which is 0 if unknown. kvs are the remaining
+// keys.
+func (t *timeline) delete(old *mvccpb.KeyValue, revision int64, kvs map[string]*mvccpb.KeyValue, now moment) {
+	key := string(old.Key)
+	if _, queued := keys.LockOf(key); queued {
+		t.entry, t.revision, t.waiting = key, revision, t.of[key].waiting
+	} else if name, isRW := keys.RWLockOf(key); isRW {
+		if door := kvs[keys.Door(name)]; door != nil && old.ModRevision < door.ModRevision {
+			h := t.of[keys.Door(name)]
+			h.holding = now // the last of the earlier readers to leave lets the writer in
+			t.of[keys.Door(name)] = h
+		}
+	}
+	delete(t.of, key)
+}
+
+// replace records the differences that a read found.
+func (t *timeline) replace(before, after map[string]*mvccpb.KeyValue, now time.Time) {
+	for key, kv := range after {
+		if old := before[key]; old == nil || old.ModRevision != kv.ModRevision {
+			t.put(kv, moment{at: now})
+		}
+	}
+	for key, old := range before {
+		if after[key] == nil {
+			t.delete(old, 0, after, moment{at: now})
+		}
+	}
+}
