@@ -192,3 +192,14 @@ func TestReadKeys_LowMaxTxnOps(t *testing.T) {
 		require.Equal(t, want, names(t, kvs))
 	})
 }
+
+// A watch on all keys has the empty key, which etcd rejects in a read. Its health check must still
+// succeed, or the watch's owner would keep rereading everything.
+func TestReadable_EmptyKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, "")
+		for _, prefix := range []bool{false, true} {
+			require.NoError(t, s.Readable(s.Within(t.Context()), "", prefix))
+		}
+	})
+}
