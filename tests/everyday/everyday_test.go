@@ -78,56 +78,76 @@ func TestReal(t *testing.T) {
 	binary := buildLocker(t)
 	t.Run("every subcommand has a row", func(t *testing.T) { testEverySubcommandHasARow(t, binary) })
 
-	var healthy, slow, others []func()
+	var healthy, healthyCommands, slow, others []func()
 	for i, situation := range situations {
 		for auth, password := range map[string]bool{"password": true, "anonymous": false} {
-			run := func() {
-				t.Run(situation.name+"/"+auth, func(t *testing.T) { runReal(t, binary, situation, password, uint64(i)) })
+			run := func(part string, calls, commands bool) func() {
+				return func() {
+					t.Run(situation.name+"/"+auth+part, func(t *testing.T) {
+						w := newWorld(t, newRealCluster(t, situation), password)
+						w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
+						var trials []*trial
+						var invocations []participant
+						if calls {
+							trials = callTrials(w, situation, uint64(i))
+						}
+						if commands {
+							invocations = commandTrials(w, binary, situation, uint64(i))
+						}
+						w.run(situation, trials, invocations...)
+					})
+				}
 			}
 			switch {
 			case !password && (situation.passwordOnly || i > 0 && !*full):
 			case situation.healthy:
-				healthy = append(healthy, run)
+				healthy = append(healthy, run("", true, false))
+				if password || *full {
+					healthyCommands = append(healthyCommands, run("+commands", false, true))
+				}
 			case situation.slow:
-				slow = append(slow, run)
+				slow = append(slow, run("", true, true))
 			default:
-				others = append(others, run)
+				others = append(others, run("", true, true))
 			}
 		}
 	}
-	// A cluster on an overloaded machine isn't healthy, so most failures wait for their turn.
-	runAll := func(runs []func()) { syncutil.ForEach(runs, 7, func(run func()) { run() }) }
+	// A cluster on an overloaded machine isn't healthy, so most failures wait for their turn, and so
+	// do the processes of the commands.
+	runAll := func(runs []func(), limit int) { syncutil.ForEach(runs, limit, func(run func()) { run() }) }
 	var background sync.WaitGroup
-	background.Go(func() { runAll(slow) })
-	runAll(healthy)
-	runAll(others)
+	background.Go(func() { runAll(slow, 7) })
+	runAll(healthy, 7)
+	runAll(others, 7)
 	background.Wait()
+	runAll(healthyCommands, 2)
 }
 
-func runReal(t *testing.T, binary string, s situation, password bool, salt uint64) {
-	w := newWorld(t, newRealCluster(t, s), password)
-	w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
-	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != password })
-	var trials []*trial
+// callTrials selects the calls for a situation, and a setup and a TTL for each.
+func callTrials(w *world, s situation, salt uint64) (trials []*trial) {
+	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != w.password })
 	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(calls)) {
 		if n < len(calls)/2 || s.healthy || *full {
 			setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]
 			trials = append(trials, &trial{world: w, call: calls[i], setup: setup, ttl: ttl})
 		}
 	}
-	w.run(s, trials, commandTrials(w, binary, s, salt)...)
+	return trials
 }
 
 // commandTrials selects the commands for a situation. Without -full, a failure gets a sixth of
-// them, unless it leaves a member that accepts connections but cannot serve them: that is where a
-// request that bypasses the library's failover hangs.
+// them, unless a member is partitioned from its peers: that is where a request that bypasses the
+// library's failover hangs.
 func commandTrials(w *world, binary string, s situation, salt uint64) (trials []participant) {
-	all := *full || s.healthy || strings.Contains(s.name, "partitioned") || strings.Contains(s.name, "frozen")
+	all := *full || s.healthy || strings.Contains(s.name, "partitioned") && !s.outage
 	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(commands)) {
 		if commands[i].subcommand() == "top" && runtime.GOOS != "linux" {
 			continue // see openTerminal
 		}
 		t := &commandTrial{world: w, binary: binary, command: commands[i], stagger: time.Duration(len(trials)+1) * 50 * time.Millisecond}
+		if s.healthy {
+			t.pace = 2 * t.stagger
+		}
 		if *only == "" && (all || n < len(commands)/6) || *only != "" && regexp.MustCompile(*only).MatchString(t.String()) {
 			trials = append(trials, t)
 		}

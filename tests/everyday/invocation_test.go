@@ -39,6 +39,7 @@ type commandTrial struct {
 	binary  string
 	command command
 	stagger time.Duration // delays the start in an outage
+	pace    time.Duration // delays the start on a healthy cluster, which a burst of processes would starve
 	paused  *invocation   // at its midpoint when the situation begins; nil if the command has none
 }
 
@@ -51,6 +52,7 @@ func (t *commandTrial) prepare(s situation) error {
 	if t.command.begin == nil || s.outage {
 		return nil
 	}
+	time.Sleep(t.pace)
 	t.paused = t.newInvocation(t.holder)
 	t.paused.short = true
 	return t.command.begin(t.paused)
@@ -60,6 +62,7 @@ func (t *commandTrial) prepare(s situation) error {
 // most commands would otherwise exit before it strikes.
 func (t *commandTrial) succeed() error {
 	<-t.struck
+	time.Sleep(t.pace)
 	return t.complete()
 }
 
@@ -68,6 +71,7 @@ func (t *commandTrial) survive(s situation) error {
 	if t.paused == nil {
 		return nil
 	}
+	time.Sleep(t.pace)
 	t.paused.blockerLost = s.holderLost
 	return t.command.finish(t.paused)
 }
