@@ -77,8 +77,8 @@ func (t *leaseTable) load() (lifetimes map[int64]state.Lifetime, responded time.
 }
 
 // pollLeases reads the wanted leases until ctx is done. Each round ends with a linearizable read,
-// so it doubles as a health check.
-func (m *monitor) pollLeases(ctx context.Context) {
+// so it doubles as a health check. requests bounds the reads.
+func (m *monitor) pollLeases(ctx, requests context.Context) {
 	var tracker state.Tracker
 	ticks := time.NewTicker(leaseInterval)
 	defer ticks.Stop()
@@ -90,7 +90,7 @@ func (m *monitor) pollLeases(ctx context.Context) {
 			return
 		}
 		batch := m.leases.nextBatch()
-		read, err := tracker.Read(ctx, m.conn.Etcd, m.probeKey(), batch)
+		read, err := tracker.Read(requests, m.conn.Etcd, m.probeKey(), batch)
 		m.leases.store(batch, read, err, time.Now())
 		syncutil.Notify(m.updated)
 	}

@@ -19,6 +19,10 @@ import (
 // lease reads a second and a half to finish.
 const maxDelay = leaseInterval + 1500*time.Millisecond
 
+// stopGrace is how long reads in flight may take to finish when top quits. etcd logs an error for a
+// read that is canceled.
+const stopGrace = 250 * time.Millisecond
+
 // A monitor follows the selected locks and jobs in etcd. One goroutine calls frame and stop.
 type monitor struct {
 	updated chan struct{} // signals that a read has finished, so the screen should be redrawn
@@ -49,16 +53,19 @@ func startMonitor(c *connect.Conn, s state.Selection) *monitor {
 	}
 	m.leases.responded = time.Now()
 	ctx, cancel := context.WithCancel(context.Background())
+	requests, abort := context.WithCancel(context.Background())
 	done := c.Etcd.Await()
 	watch := c.Etcd.Watch(s.Prefix, etcd.WatchOptions{Prefix: true}, m.handle)
 	var running sync.WaitGroup
-	running.Go(func() { m.readKeys(ctx) })
-	running.Go(func() { m.pollLeases(ctx) })
+	running.Go(func() { m.readKeys(ctx, requests) })
+	running.Go(func() { m.pollLeases(ctx, requests) })
 	m.stop = func() {
 		cancel()
 		watch.Close()
 		done()
+		defer time.AfterFunc(stopGrace, abort).Stop()
 		running.Wait()
+		abort()
 	}
 	return m
 }

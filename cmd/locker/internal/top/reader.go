@@ -32,7 +32,8 @@ func restAfter(elapsed time.Duration, n int64) time.Duration {
 
 // readKeys reads what the watch cannot supply until ctx is done: all keys after a gap, and the keys
 // without a lease that block waiters. It retries failed reads, except for the first scan.
-func (m *monitor) readKeys(ctx context.Context) {
+// requests bounds the reads.
+func (m *monitor) readKeys(ctx, requests context.Context) {
 	select {
 	case <-m.watching: // changes between a scan and the opening of the watch would be missed
 	case <-ctx.Done():
@@ -42,10 +43,10 @@ func (m *monitor) readKeys(ctx context.Context) {
 		var err error
 		if m.mirror.status().needsScan() && !time.Now().Before(nextScan) {
 			var rest time.Duration
-			rest, err = m.scan(ctx)
+			rest, err = m.scan(requests)
 			nextScan = time.Now().Add(max(rest, readInterval))
 		} else if names := m.mirror.blockers(); len(names) > 0 {
-			err = m.readBlockers(ctx, names)
+			err = m.readBlockers(requests, names)
 		} else {
 			if !m.mirror.status().needsScan() {
 				m.readErr.Store(nil) // a failed read of blockers no longer matters
