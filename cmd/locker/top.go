@@ -33,7 +33,7 @@ Scroll with the arrow keys, Page Up, Page Down, Home and End. Press q to quit.`,
 	setUp: func(in *invocation) func([]string) error {
 		return func(args []string) error {
 			if len(args) > 1 {
-				return exit.Usagef("locker top takes one prefix, after its flags")
+				return exit.Usagef("locker top takes one prefix; see locker top -h")
 			}
 			return top.Run(in.Settings, strings.Join(args, ""))
 		}

@@ -21,12 +21,11 @@ import (
 // ReadTTL is the TTL for commands that take no lock.
 const ReadTTL = 0
 
-// A Conn is an open connection to etcd. Etcd is the resilient client that Locks is built on, so
-// every request survives one bad member.
+// A Conn is an open connection to etcd.
 type Conn struct {
 	*Settings
 	Locks locker.Client
-	Etcd  *etcd.Client
+	Etcd  *etcd.Client // the resilient client inside Locks, so every request survives one bad member
 }
 
 // NewConn returns a Conn that uses locks.

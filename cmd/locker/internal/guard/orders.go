@@ -15,7 +15,7 @@ import (
 
 // An order is a line that `locker run` writes to the guard.
 type order struct {
-	deadline time.Duration  // of clock: the command must have ended by then
+	deadline time.Duration  // of proc.Clock: the command must have ended by then
 	signal   syscall.Signal // to pass on to the process group of the command; 0 for none
 	end      int            // 1 if all descendants are to get SIGTERM
 }

@@ -26,8 +26,8 @@ const (
 	leftBehind = time.Second
 )
 
-// A supervisor follows the orders of `locker run` until the command and its descendants have exited.
-// All times are those of [proc.Clock].
+// A supervisor follows the orders of `locker run` until the command and its descendants have
+// exited. All times are those of [proc.Clock].
 type supervisor struct {
 	child  *child
 	orders *inbox

@@ -131,13 +131,13 @@ func readerOf(pipe string) (process string) {
 	return ""
 }
 
-// AncestorsEnv returns the locks that the processes above this one have in heldVariable. The
-// environment of this process may have lost it, as behind env -i.
-func AncestorsEnv(heldVariable string) (entries []string) {
+// AncestorsEnv returns the space-separated words that this process's ancestors have in an
+// environment variable. Its own environment may have lost it, as under env -i.
+func AncestorsEnv(name string) (entries []string) {
 	for pid := os.Getppid(); pid > 0; {
 		environment, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid))
 		for variable := range strings.SplitSeq(string(environment), "\x00") {
-			if list, ok := strings.CutPrefix(variable, heldVariable+"="); ok {
+			if list, ok := strings.CutPrefix(variable, name+"="); ok {
 				entries = append(entries, strings.Fields(list)...)
 			}
 		}

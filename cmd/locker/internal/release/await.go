@@ -21,17 +21,17 @@ const (
 	pollInterval = 200 * time.Millisecond // between two reads of the holder's lease
 )
 
-// longestWait returns the time after which a holder has stopped, whatever etcd reports. It checks its
-// key within a third of its TTL. If it loses etcd just before that, its last keepalive lets it work
-// for one more TTL.
+// longestWait returns the time after which a holder has stopped, whatever etcd reports. It checks
+// its key within a third of its TTL. If it is partitioned just before that, its last keepalive lets
+// it work for one more TTL.
 func longestWait(ttl time.Duration) time.Duration { return (ttl/3 + ttl).Round(time.Second) + ending }
 
 // awaitEnd blocks until a holder whose key was just overwritten has stopped working. That is the
 // case when its lease is gone, or shortly after a keepalive that proves that it reached etcd once
 // its check was due. key is any key that the user may read.
 //
-// `locker run` revokes its lease when its command has exited, so stuck reports that the holder still
-// renews the lease, or kept it for a long time.
+// `locker run` revokes its lease when its command has exited, so stuck reports that the holder
+// still renews the lease, or kept it for a long time.
 func awaitEnd(client *etcd.Client, key string, lease int64, ttl time.Duration) (stuck bool) {
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(context.Background(), longestWait(ttl))

@@ -26,12 +26,13 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// TakeAway takes a lock from a holder that is still the same, or from all readers that are still
-// there. No other client may get the lock before these have noticed the loss. So takeAway
-// overwrites their keys under a lease of its own, and deletes them later. If this program is killed
-// meanwhile, the lock comes free with that lease. If etcd has no space left, takeAway can only
-// delete the keys. Other clients cannot acquire the lock then, unless etcd has one of the versions
-// whose quota ignores nested transactions.
+// TakeAway takes a lock from its holder, or from all its readers, unless they have changed. No
+// other client may acquire the lock before they have noticed the loss, so TakeAway overwrites their
+// keys under its own lease and revokes that later. If this program is killed meanwhile, the lock is
+// released when that lease expires.
+//
+// If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
+// then, except on etcd versions whose quota ignores nested transactions.
 func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	limit := func() etcd.Limit { return c.Etcd.Within(context.Background()) }
 	ttls, within := map[int64]time.Duration{}, ending
@@ -120,6 +121,7 @@ func finishFirst(within time.Duration) (interrupted func() error) {
 	}
 }
 
+// NewHolderError reports that a lock was left alone because its holder has changed.
 func NewHolderError(h state.Holder) error {
 	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s has another holder now, and was not touched", show.Text(cmp.Or(h.RWLock, h.Name)))}
 }

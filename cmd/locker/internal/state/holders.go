@@ -11,8 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// A Holder is a lock as the command shows it. For a read-write lock, its fields follow from the keys
-// of all readers and writers together, so Mode is empty unless the client holds the lock.
+// A Holder is a lock as the command shows it. For a read-write lock, its fields follow from the
+// keys of all readers and writers together, so Mode is empty unless the client holds the lock.
 type Holder struct {
 	keys.Holder
 	Waiting int // the clients that wait for the lock, or for the whole readers/writer lock

@@ -55,6 +55,7 @@ func TakeBack(from, to int, settings *unix.Termios) {
 	}
 }
 
+// SetForeground gives the controlling terminal to a process group.
 func SetForeground(group int) { unix.IoctlSetPointerInt(Controlling(), unix.TIOCSPGRP, group) }
 
 // ReaderGone reports whether no process can read any more what this program writes to a pipe or a

@@ -55,6 +55,7 @@ func (s *Screen) Close() {
 	unix.IoctlSetTermios(Controlling(), setSettings, &s.settings)
 }
 
+// Write sends text to the terminal.
 func (s *Screen) Write(text string) error {
 	_, err := os.Stdout.WriteString(text)
 	return err
