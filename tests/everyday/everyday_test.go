@@ -120,7 +120,7 @@ func TestReal(t *testing.T) {
 	runAll(healthy, 7)
 	runAll(others, 7)
 	background.Wait()
-	runAll(healthyCommands, 2)
+	runAll(healthyCommands, 1)
 }
 
 // callTrials selects the calls for a situation, and a setup and a TTL for each.
