@@ -27,11 +27,11 @@ const (
 
 func (n Need) wants(leased bool) bool { return n == Always || n == IfLeased && leased }
 
-// Page sizes, in keys. For each page, etcd counts all the keys that follow, so pages grow fourfold.
+// Page sizes, in keys. For each page, etcd counts all the keys that follow, so pages grow tenfold.
 // The cap bounds the memory of the member, which loads the values even for a keys-only read.
 const (
 	firstPage = 200
-	maxPage   = 10_000
+	maxPage   = 16_000
 )
 
 // readLanes is how many transactions one call of readRanges has in flight.
@@ -44,7 +44,7 @@ func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) 
 	var found []*mvccpb.KeyValue
 	s, end := scan{client: c, ctx: ctx, need: need}, watch.PrefixEnd(prefix)
 	p, err := s.list([]byte(cmp.Or(prefix, "\x00")), end, firstPage)
-	for size := int64(4 * firstPage); err == nil; size = min(4*size, maxPage) {
+	for size := int64(10 * firstPage); err == nil; size = min(10*size, maxPage) {
 		var next page
 		var nextErr error
 		var listing sync.WaitGroup

@@ -137,7 +137,7 @@ func TestScan_Requests(t *testing.T) {
 	for _, version := range versions {
 		synctest.Test(t, func(t *testing.T) {
 			s, n := newStore(t, version), 0
-			for _, test := range []struct{ keys, txns int }{{0, 1}, {200, 2}, {1000, 4}, {15_000, 10}} {
+			for _, test := range []struct{ keys, txns int }{{0, 1}, {200, 2}, {2200, 4}, {19_000, 8}} {
 				for ; n < test.keys; n++ {
 					s.put(fmt.Sprintf("%05d", n), lease)
 				}
@@ -145,7 +145,7 @@ func TestScan_Requests(t *testing.T) {
 				require.Len(t, s.scan("", ifLeased), n)
 				require.Equal(t, test.txns, s.txns, "etcd %s, %d keys", version, n)
 			}
-			require.Equal(t, 10_000, s.most)
+			require.Equal(t, 16_000, s.most)
 		})
 	}
 }
