@@ -38,11 +38,11 @@ const (
 const readLanes = 4
 
 // Scan returns the keys with a prefix that need selects, in order. It lists the keys without their
-// values first, so it transfers no other values. The result is not a snapshot. ctx bounds the scan,
-// and the client's timeout bounds each request.
+// values first, so it transfers no other values. The result is not a snapshot. ctx bounds the scan.
+// The client's timeout bounds a one-page scan as a whole, and each request of a longer one.
 func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) ([]*mvccpb.KeyValue, error) {
 	var found []*mvccpb.KeyValue
-	s, end := scan{client: c, ctx: ctx, need: need}, watch.PrefixEnd(prefix)
+	s, end := scan{client: c, ctx: ctx, need: need, first: c.Within(ctx)}, watch.PrefixEnd(prefix)
 	p, err := s.list([]byte(cmp.Or(prefix, "\x00")), end, firstPage)
 	for size := int64(10 * firstPage); err == nil; size = min(10*size, maxPage) {
 		var next page
@@ -79,12 +79,16 @@ type scan struct {
 	client *Client
 	ctx    context.Context
 	need   func(key string) Need
-	large  bool // responses may take much longer than usual, so a prompt hedge would double the traffic
+	first  Limit // shared by all requests if there is only one page
+	large  bool  // there are more pages
 }
 
 func (s scan) limit() Limit {
+	if !s.large {
+		return s.first
+	}
 	limit := s.client.Within(s.ctx)
-	limit.HedgeLate = s.large
+	limit.HedgeLate = true // responses take much longer than usual, so a prompt hedge would double the traffic
 	return limit
 }
 

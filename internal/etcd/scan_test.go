@@ -66,12 +66,15 @@ func (s *store) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, ha
 		return handle(ctx, req)
 	}
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.txns++
-	if err := s.before(txn); err != nil {
+	err := s.before(txn)
+	s.mu.Unlock()
+	if err != nil {
 		return nil, err
 	}
 	resp, err := s.member.Txn(ctx, txn)
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	for _, op := range resp.GetResponses() {
 		s.most = max(s.most, len(op.GetResponseRange().GetKvs()))
 		for _, kv := range op.GetResponseRange().GetKvs() {
@@ -201,5 +204,22 @@ func TestReadable_EmptyKey(t *testing.T) {
 		for _, prefix := range []bool{false, true} {
 			require.NoError(t, s.Readable(s.Within(t.Context()), "", prefix))
 		}
+	})
+}
+
+// A short scan takes two requests, but no longer than one may.
+func TestScan_OnePageWithinTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, "")
+		s.put("key", lease)
+		s.member.Pause()
+		time.AfterFunc(4*time.Second, func() { s.member.Resume(0) })
+		began := time.Now()
+		_, err := s.Scan(t.Context(), "", func(string) etcd.Need {
+			s.member.Pause()
+			return etcd.IfLeased
+		})
+		require.ErrorIs(t, err, etcd.ErrNoAnswer)
+		require.Equal(t, s.Timeout, time.Since(began))
 	})
 }
