@@ -8,6 +8,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+	"golang.org/x/term"
 )
 
 // locker top shows a lock once a client acquires it, ignores F2, and restores the terminal however
@@ -31,7 +32,8 @@ func TestTop(t *testing.T) {
 			require.NoError(t, err)
 			defer held.Close()
 			settings := func() string {
-				settings, err := unix.IoctlGetTermios(int(held.Fd()), unix.TCGETS)
+				// This import also lets staticcheck load the command from this module.
+				settings, err := term.GetState(int(held.Fd()))
 				require.NoError(t, err)
 				return fmt.Sprintf("%+v", *settings)
 			}
