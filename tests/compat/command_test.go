@@ -67,7 +67,10 @@ func TestCommand(t *testing.T) {
 	} {
 		args = strings.NewReplacer("FREE", etcdtest.NewName(), "HELD", held, "SILENT", silent.Addr().String()).Replace(args)
 		old, now := outcome(t, before, args), outcome(t, today, args)
-		old = shortLease.ReplaceAllStringFunc(old, func(lease string) string { return strings.Repeat("0", 16-len(lease)) + lease })
+		if lease := shortLease.FindString(old); lease != "" {
+			zeros := strings.Repeat("0", 16-len(lease))
+			old = strings.NewReplacer(lease, zeros+lease, "LEASE", "LEASE"+strings.Repeat(" ", len(zeros))).Replace(old)
+		}
 		if strings.Contains(args, "-json") {
 			now = sameFields(t, old, now)
 		}
