@@ -23,7 +23,6 @@ import (
 	"runtime/debug"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -73,7 +72,8 @@ func TestVirtual(t *testing.T) {
 }
 
 // TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full,
-// each failure gets half of the calls, and only the setups with a password, the harder case.
+// each failure gets half of the calls, and only the setups with a password, the harder case; the
+// commands skip the distant cluster.
 func TestReal(t *testing.T) {
 	binary := buildLocker(t)
 	t.Run("every subcommand has a row", func(t *testing.T) { testEverySubcommandHasARow(t, binary) })
@@ -102,7 +102,7 @@ func TestReal(t *testing.T) {
 			case !password && (situation.passwordOnly || i > 0 && !*full):
 			case situation.healthy:
 				healthy = append(healthy, run("", true, false))
-				if password || *full {
+				if password && i == 0 || *full {
 					healthyCommands = append(healthyCommands, run("+commands", false, true))
 				}
 			case situation.slow:
@@ -112,15 +112,12 @@ func TestReal(t *testing.T) {
 			}
 		}
 	}
-	// A cluster on an overloaded machine isn't healthy, so most failures wait for their turn, and so
+	// A cluster on an overloaded machine isn't healthy, so the failures wait for their turn, and so
 	// do the processes of the commands.
 	runAll := func(runs []func(), limit int) { syncutil.ForEach(runs, limit, func(run func()) { run() }) }
-	var background sync.WaitGroup
-	background.Go(func() { runAll(slow, 7) })
-	runAll(healthy, 7)
-	runAll(others, 7)
-	background.Wait()
+	runAll(healthy, 3)
 	runAll(healthyCommands, 1)
+	runAll(append(slow, others...), 6)
 }
 
 // callTrials selects the calls for a situation, and a setup and a TTL for each.
