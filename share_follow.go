@@ -13,8 +13,8 @@ import (
 
 // FollowShare calls fn with the replica that works on each partition of Share, and then after each
 // change. It blocks. The map has the value of the replica by the number of the partition, and
-// leaves out partitions without a worker. fn may keep it. If fn is slow, FollowShare leaves out
-// states in between, but never the present one.
+// omits partitions without a worker, including one that is suspended after a panic. fn may keep the
+// map. If fn is slow, FollowShare skips intermediate states, but never the current one.
 //
 // So a service can send a request to the replica that has the data of a partition. That may have
 // moved meanwhile, so the replica must check that it works on the partition.
@@ -45,7 +45,7 @@ func (c Client) followShare(outer context.Context, prefix string, fn func(worker
 	err := c.core.FollowAll(ctx, prefix, nil, func(all map[string]*mvccpb.KeyValue) {
 		workers := map[int]string{}
 		for key, kv := range all {
-			if _, partition, ok := keys.SlotOf(key); ok && kv.CreateRevision != 0 { // otherwise the key was deleted
+			if _, partition, ok := keys.SlotOf(key); ok && kv.CreateRevision != 0 && !keys.IsPlaceholder(kv) { // a deleted key has no CreateRevision
 				workers[partition] = string(kv.Value)
 			}
 		}

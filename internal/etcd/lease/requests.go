@@ -11,9 +11,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 )
 
-// Grant returns the ID of a new lease that nobody renews.
-func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration) (id int64, err error) {
-	id, limit.HedgeLate = newID(), true
+// Grant returns the ID of a new lease that nobody renews. The low 16 bits of the ID are tag.
+func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint16) (id int64, err error) {
+	id, limit.HedgeLate = newID()&^0xffff|int64(tag), true
 	return id, request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
 		resp, err := conn.Lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: int64(ttl.Seconds())})
 		if err = rpctypes.Error(err); errors.Is(err, rpctypes.ErrLeaseExist) { // from an earlier attempt

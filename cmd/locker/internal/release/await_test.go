@@ -56,7 +56,7 @@ func (s *scene) overwrite(t *testing.T) state.Holder {
 	c := s.operator
 	h, err := state.Lock(t.Context(), c, "job")
 	require.NoError(t, err)
-	own, err := c.Etcd.GrantUnrenewed(c.Etcd.Within(t.Context()), time.Hour)
+	own, err := c.Etcd.GrantUnrenewed(c.Etcd.Within(t.Context()), time.Hour, keys.PlaceholderTag)
 	require.NoError(t, err)
 	require.NoError(t, change(c, h, keys.Put("job", "operator", own)))
 	return h
@@ -102,7 +102,7 @@ func TestAwaitEnd_PartitionAfterKeepalive(t *testing.T) {
 		const ttl = time.Minute
 		s := newScene(t, 1, ttl)
 		c := s.operator.Etcd
-		lease, err := c.GrantUnrenewed(c.Within(t.Context()), ttl)
+		lease, err := c.GrantUnrenewed(c.Within(t.Context()), ttl, 1)
 		require.NoError(t, err)
 		time.Sleep(10 * time.Second)
 		began := time.Now()
@@ -141,7 +141,7 @@ func TestChange_Duplicate(t *testing.T) {
 		require.NoError(t, s.holder.Lock("job", "holder", nil).Err)
 		h, err := state.Lock(t.Context(), s.operator, "job")
 		require.NoError(t, err)
-		own, err := s.operator.Etcd.GrantUnrenewed(s.operator.Etcd.Within(t.Context()), time.Hour)
+		own, err := s.operator.Etcd.GrantUnrenewed(s.operator.Etcd.Within(t.Context()), time.Hour, keys.PlaceholderTag)
 		require.NoError(t, err)
 		for range 2 {
 			require.NoError(t, change(s.operator, h, keys.Put("job", "operator", own)))

@@ -43,7 +43,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 		}
 		ttls[id], within = ttl, max(within, longestWait(ttl))
 	}
-	own, err := c.Etcd.GrantUnrenewed(limit(), within+c.Etcd.Timeout+time.Second)
+	own, err := c.Etcd.GrantUnrenewed(limit(), within+c.Etcd.Timeout+time.Second, keys.PlaceholderTag)
 	full := errors.Is(err, rpctypes.ErrNoSpace)
 	if err != nil && !full {
 		return c.Explain(err)
