@@ -26,8 +26,8 @@ type command struct {
 	description    string
 	offline        bool // the command does not connect to etcd
 
-	// failed replaces an error, such as one of the command line. It may be nil.
-	failed func(error) error
+	// failed replaces any error, given the program's arguments. It may be nil.
+	failed func(args []string, err error) error
 
 	// setUp adds the command's own flags. It returns the function that runs the command with the
 	// arguments after them.
@@ -69,8 +69,9 @@ var synonyms = map[string][]string{
 type invocation struct {
 	command
 	*connect.Settings
-	own *flag.FlagSet
-	do  func(args []string) error
+	own  *flag.FlagSet
+	do   func(args []string) error
+	args []string // everything after the name of the command
 }
 
 func (c command) prepare(conn *connect.Settings) *invocation {
@@ -81,14 +82,7 @@ func (c command) prepare(conn *connect.Settings) *invocation {
 
 // run parses the arguments after the name of the command, and runs it.
 func (in *invocation) run(args []string) error {
-	err := in.parse(args)
-	if err != nil && in.failed != nil {
-		err = in.failed(err)
-	}
-	return err
-}
-
-func (in *invocation) parse(args []string) error {
+	in.args = args
 	all := cli.NewFlagSet()
 	for _, flags := range []*flag.FlagSet{in.own, in.Settings.Flags()} {
 		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })

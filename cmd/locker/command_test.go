@@ -41,7 +41,7 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 		in := stubbed(t, words[0], func(rest []string) error { args = rest; return nil })
 		before := map[string]string{}
 		in.own.VisitAll(func(f *flag.Flag) { before[f.Name] = f.Value.String() })
-		require.NoError(t, in.parse(words[1:]), line)
+		require.NoError(t, in.run(words[1:]), line)
 		in.own.VisitAll(func(f *flag.Flag) {
 			if f.Value.String() != before[f.Name] {
 				flags = append(flags, f.Name+"="+f.Value.String())

@@ -36,10 +36,10 @@ lock is free.`,
 
 func get(c *connect.Conn, name string, asJSON bool) error {
 	if base, _ := keys.JobOf(name); name == keys.Tick(base) && !asJSON && terminal.Is(os.Stdout) { // people read local times
-		if run, err := state.LastRun(context.Background(), c, base); err == nil && !run.Tick.IsZero() {
-			text := job.ShowTick(run.Tick)
-			if !run.Ended.IsZero() {
-				text += ", finished " + run.String()
+		if j, err := state.Job(context.Background(), c, base); err == nil && !j.Tick.IsZero() {
+			text := job.ShowTick(j.Tick)
+			if j.Success.Tick.Equal(j.Tick) && !j.Success.Ended.IsZero() {
+				text += ", finished " + j.LastSuccess()
 			}
 			_, err = fmt.Println(text)
 			return err

@@ -43,8 +43,9 @@ func dispatch(args []string) error {
 	}
 	var conn connect.Settings
 	flags := conn.Flags()
+	all := args
 	if err := flags.Parse(args); err != nil {
-		return helpOr(err, "locker help", func() { overview(os.Stdout) })
+		return intended(args).fail(all, helpOr(err, "locker help", func() { overview(os.Stdout) }))
 	}
 	args = flags.Args()
 	if len(args) == 0 {
@@ -68,7 +69,26 @@ func dispatch(args []string) error {
 		}
 		return do(args)
 	}
-	return in.run(args[1:])
+	return c.fail(all, in.run(args[1:]))
+}
+
+// intended returns the first command that the arguments name, for use when the flags before it are
+// invalid. It returns the zero command if there is none.
+func intended(args []string) command {
+	for _, arg := range args {
+		if c, err := find(arg); err == nil {
+			return c
+		}
+	}
+	return command{}
+}
+
+// fail returns the error as the command reports it.
+func (c command) fail(args []string, err error) error {
+	if err == nil || c.failed == nil {
+		return err
+	}
+	return c.failed(args, err)
 }
 
 // helpOr shows the help if a flag requests it, and returns any other error of the command line.

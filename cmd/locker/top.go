@@ -21,7 +21,8 @@ the longest, then idle jobs.
   WAITING   the number of waiters, then the first one and how long it has waited.
   RENEWED   when the holder last renewed its lease. A "silent" holder has crashed, is paused or
             cannot reach etcd. "unknown" means that an etcd leader election reset the lease.
-  LAST RUN  when the job last finished, or its last tick if that time was not recorded.
+  LAST RUN  when the job last succeeded, or its last tick if that time was not recorded. If its
+            last run failed, how long it has been failing.
 
 A read-write lock, a semaphore or a Share takes one row, which shows its oldest acquisition and its
 least recently renewed lease, and names a silent holder if there is one. A semaphore's slots are

@@ -2,6 +2,7 @@ package etcdtest
 
 import (
 	"context"
+	"regexp"
 	"strings"
 	"time"
 
@@ -50,7 +51,7 @@ func (c Clock) operations(ops []*pb.RequestOp) []*pb.RequestOp {
 		if t := op.GetRequestTxn(); t != nil {
 			changed[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: c.request(t)}}
 		}
-		if p := op.GetRequestPut(); p != nil && isTick(p.Key) {
+		if p := op.GetRequestPut(); p != nil && isJobKey(p.Key) {
 			put := &pb.PutRequest{Key: p.Key, Value: shift(p.Value, c.Ahead), Lease: p.Lease}
 			changed[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
 		}
@@ -66,7 +67,7 @@ func (c Clock) answers(ops []*pb.ResponseOp) []*pb.ResponseOp {
 			txn := &pb.TxnResponse{Header: t.Header, Succeeded: t.Succeeded, Responses: c.answers(t.Responses)}
 			changed[i] = &pb.ResponseOp{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: txn}}
 		}
-		if r := op.GetResponseRange(); r != nil && len(r.Kvs) == 1 && isTick(r.Kvs[0].Key) {
+		if r := op.GetResponseRange(); r != nil && len(r.Kvs) == 1 && isJobKey(r.Kvs[0].Key) {
 			kv := r.Kvs[0]
 			kv = &mvccpb.KeyValue{Key: kv.Key, Value: shift(kv.Value, -c.Ahead), Lease: kv.Lease,
 				CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version}
@@ -78,12 +79,17 @@ func (c Clock) answers(ops []*pb.ResponseOp) []*pb.ResponseOp {
 	return changed
 }
 
-func isTick(key []byte) bool { return strings.HasSuffix(string(key), "/.once") }
+func isJobKey(key []byte) bool { return strings.Contains(string(key), "/.once") }
 
+var timestamp = regexp.MustCompile(`\d{4}-\d\d-\d\dT[\d:.]+Z`)
+
+// shift adds d to every time in a value.
 func shift(value []byte, d time.Duration) []byte {
-	t, err := time.Parse(time.RFC3339Nano, string(value))
-	if err != nil {
-		return value
-	}
-	return []byte(t.Add(d).UTC().Format(time.RFC3339Nano))
+	return timestamp.ReplaceAllFunc(value, func(text []byte) []byte {
+		t, err := time.Parse(time.RFC3339Nano, string(text))
+		if err != nil {
+			return text
+		}
+		return []byte(t.Add(d).UTC().Format(time.RFC3339Nano))
+	})
 }

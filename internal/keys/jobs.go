@@ -6,26 +6,39 @@ import (
 )
 
 const (
-	tickSuffix = "/.once"
-	runSuffix  = tickSuffix + "/run"
+	tickSuffix   = "/.once"
+	runSuffix    = tickSuffix + "/run"
+	statusSuffix = tickSuffix + "/status"
 )
 
 // MaxAhead is how far a tick may be ahead of the clock. A later one means that a clock is wrong.
 const MaxAhead = time.Hour
 
-// Tick returns the key that stores the last finished tick of a job.
+// Tick returns the key that stores a job's last completed tick.
 func Tick(job string) string { return job + tickSuffix }
 
-// Run returns the key that describes the last successful run of a job.
+// Run returns the key that describes a job's last successful run.
 func Run(job string) string { return job + runSuffix }
 
-// JobOf returns the job that a [Tick] or [Run] key belongs to. For other keys, ok is false and job
-// is the key.
+// Status returns the key that stores the rest of a job's [Record].
+func Status(job string) string { return job + statusSuffix }
+
+// RecordKeys is the number of keys that [OfJob] returns.
+const RecordKeys = 3
+
+// OfJob returns the keys of a job's [Record], most important first. A user who lacks permission for
+// some of them uses only the first one or two.
+func OfJob(job string) []string { return []string{Tick(job), Run(job), Status(job)} }
+
+// JobOf returns the job that one of the keys from [OfJob] belongs to. For other keys, ok is false
+// and job is the key.
 func JobOf(key string) (job string, ok bool) {
-	if job, ok = strings.CutSuffix(key, runSuffix); ok {
-		return job, true
+	for _, suffix := range [...]string{tickSuffix, runSuffix, statusSuffix} {
+		if job, ok = strings.CutSuffix(key, suffix); ok {
+			break
+		}
 	}
-	return strings.CutSuffix(key, tickSuffix)
+	return job, ok
 }
 
 // FormatTick returns the value of a [Tick] key.

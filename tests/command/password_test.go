@@ -58,6 +58,8 @@ func TestPassword_RightToTick(t *testing.T) {
 		require.Zero(t, p.status(t))
 		require.Equal(t, prints, p.all(t))
 	}
+	p = start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "check", "job")
+	require.Contains(t, p.all(t), "no permission to read job/.once/run")
 }
 
 // Etcd is busy for long if many runs log in at once. With -wait, a run gives it more time after

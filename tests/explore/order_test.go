@@ -65,7 +65,7 @@ func (u *user) isWaiting() bool {
 // network has had faults since.
 func (h *history) checkFree() {
 	for key := range h.keys {
-		if _, queued := keys.LockOf(key); !queued && !strings.HasSuffix(key, onceSuffix) {
+		if _, queued := keys.LockOf(key); !queued && !strings.Contains(key, onceSuffix) {
 			h.used = time.Now()
 		}
 	}

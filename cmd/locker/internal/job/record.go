@@ -9,51 +9,70 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// A Run is the last run of a job that has succeeded. Two keys describe it:
-//
-//	NAME/.once      2026-01-31T00:00:00Z                                 TICK
-//	NAME/.once/run  2026-01-31T02:00:01Z 2026-01-31T02:31:07Z db-2:4711  BEGAN ENDED VALUE
-//
-// Only the first key decides whether a job runs. The second one belongs to it if one transaction
-// has written both. It is missing if the user has no right to write it, or if Client.Once, Schedule
-// or an earlier version of this command has finished the tick.
-type Run struct {
-	Job          string
-	Tick         time.Time // zero if no run has finished
-	Began, Ended time.Time // on the clock of the host that ran it; zero if unknown
-	Value        string    // of the lock, such as db-2:4711; "" if unknown
+// A Job is a job's name and its record.
+type Job struct {
+	Name string
+	keys.Record
+
+	// Denied is how many of the record's keys the user may not read, counting from the last.
+	Denied int
 }
 
-// ParseRun returns the run that a job's two keys describe. Either may be nil. ok is false if the
-// first key holds anything but a tick.
-func ParseRun(job string, tick, details *mvccpb.KeyValue) (r Run, ok bool) {
-	r.Job = job
-	if tick == nil {
-		return r, true
+// Parse returns the job that the keys in kvs describe. ok is false if its tick key belongs to
+// another program.
+func Parse(name string, kvs map[string]*mvccpb.KeyValue) (j Job, ok bool) {
+	tick := kvs[keys.Tick(name)]
+	record, ok := keys.ParseRecord(tick, kvs[keys.Run(name)], kvs[keys.Status(name)])
+	if !ok || keys.OrZero(tick).Lease != 0 {
+		return Job{Name: name}, false
 	}
-	if r.Tick, ok = keys.ParseTick(tick.Value); !ok || tick.Lease != 0 {
-		return Run{Job: job}, false
-	}
-	if details != nil && details.ModRevision == tick.ModRevision {
-		r.Began, r.Ended, r.Value = keys.ParseRun(details.Value)
-	}
-	return r, true
+	return Job{Name: name, Record: record}, true
 }
 
-// String says for people when the run has ended, and who held the lock. If that is unknown, it says
-// which tick has finished.
-func (r Run) String() string {
-	if r.Ended.IsZero() {
-		return "for " + ShowTick(r.Tick)
+// HasSucceeded reports whether any run has succeeded.
+func (j Job) HasSucceeded() bool { return !j.Success.Tick.IsZero() }
+
+// End returns when the last successful run ended, or its tick if that wasn't recorded. It returns
+// zero if that tick is a number, or if no run has succeeded.
+func (j Job) End() time.Time {
+	if j.Success.Ended.IsZero() && !IsNumber(j.Success.Tick) {
+		return j.Success.Tick
 	}
-	return r.Ended.Local().Format("2006-01-02 15:04") + " by " + show.Text(r.Value)
+	return j.Success.Ended
 }
 
-// End returns when the run has ended. If that is unknown, end returns the tick, which is earlier.
-// It returns the zero time if the tick is a number, or if no run has finished.
-func (r Run) End() time.Time {
-	if r.Ended.IsZero() && !IsNumber(r.Tick) {
-		return r.Tick
+// LastSuccess describes when the last successful run ended and who ran it, or else its tick.
+func (j Job) LastSuccess() string {
+	switch s := j.Success; {
+	case !j.HasSucceeded():
+		return "none"
+	case s.Ended.IsZero():
+		return "for " + ShowTick(s.Tick)
+	case s.Value == "":
+		return ShowTime(s.Ended)
+	default:
+		return ShowTime(s.Ended) + " by " + show.Text(s.Value)
 	}
-	return r.Ended
 }
+
+// Failing describes since when the job has been failing. It is empty unless the last run failed.
+func (j Job) Failing() string {
+	switch {
+	case j.FailingSince.IsZero():
+		return ""
+	case j.Attempt.Outcome == keys.Panicked:
+		return "failing since " + ShowTime(j.FailingSince) + " (panic)"
+	}
+	return "failing since " + ShowTime(j.FailingSince)
+}
+
+// String describes the last success, and the failures since then.
+func (j Job) String() string {
+	if failing := j.Failing(); failing != "" {
+		return j.LastSuccess() + ", " + failing
+	}
+	return j.LastSuccess()
+}
+
+// ShowTime formats a time in the local zone, to the minute.
+func ShowTime(t time.Time) string { return t.Local().Format("2006-01-02 15:04") }

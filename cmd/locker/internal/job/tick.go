@@ -1,4 +1,4 @@
-// Package job computes the ticks of `locker run -every` and -once, and describes finished runs. It
+// Package job computes the ticks of `locker run -every` and -once, and describes job records. It
 // sends no requests.
 package job
 

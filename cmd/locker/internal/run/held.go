@@ -25,7 +25,7 @@ type held struct {
 	tokens  []int64         // in the order of the command line
 	lost    context.Context // ends when one of them is not held any more
 	forget  []context.CancelFunc
-	last    job.Run          // of the job, if the run has a tick
+	job     job.Job          // read under the lock, if the run has a tick
 	signals <-chan os.Signal // for this program, after the wait
 	hurry   bool             // a signal has ended the command, or asks this program to end
 	over    chan struct{}    // closed when the time that hurry leaves is over; see atEnd

@@ -21,24 +21,29 @@ import (
 // runOnce runs a command, unless a run for its tick or a later one has finished. A run without a
 // tick is not recorded.
 //
-// The key and its format are those of locker.Client.Once, so programs and commands can share the
+// The record is the one that locker.Client.Once writes, so programs and commands can share the
 // ticks of a job. Client.Once does not serve a run, which may be a writer, has a place in the
 // queue, and does not compare numbers with times.
 func (h *held) runOnce(o Options, run func() error) error {
 	if o.tick.IsZero() {
 		return run()
 	}
-	if job.IsNumber(o.tick) == job.IsNumber(h.last.Tick) && !o.tick.After(h.last.Tick) {
-		if later := o.laterThan(h.last.Tick); later != "" || o.talks() {
-			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.last.Tick), later, h.forgetting(o.names[0]))
+	if job.IsNumber(o.tick) == job.IsNumber(h.job.Tick) && !o.tick.After(h.job.Tick) {
+		if later := o.laterThan(h.job.Tick); later != "" || o.talks() {
+			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, h.forgetting(o.names[0]))
 		}
 		return nil
 	}
 	began := time.Now()
-	if ago := began.Sub(h.last.Began); o.every > cli.Duration(time.Hour) && ago < time.Duration(o.every/2) {
+	if ago := began.Sub(h.job.Success.Began); o.every > cli.Duration(time.Hour) && ago < time.Duration(o.every/2) {
 		show.Notice("%s has also run %s ago, in the interval before; if that happens each time, begin the intervals of -every at another hour, as with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
 	}
 	if err := run(); err != nil {
+		// Only monitoring needs the record of a failure, so it gets one attempt and its error is ignored.
+		if lost := exit.StatusOf(err) == exit.Lost && err.Error() != ""; !lost {
+			failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
+			atEnd(h, func() error { return h.record(failure) })
+		}
 		return err
 	}
 	if err := h.finish(o, began); err != nil {
@@ -67,34 +72,27 @@ func (h *held) overdue(ctx context.Context, o Options) string {
 	if o.every <= cli.Duration(time.Hour) || errors.Is(ctx.Err(), context.Canceled) { // a short job is often late, and a signal has ended the wait
 		return ""
 	}
-	last, err := state.LastRun(context.Background(), h.Conn, o.names[0])
+	last, err := state.Job(context.Background(), h.Conn, o.names[0])
 	before := job.TickOf(o.tick.Add(-time.Nanosecond), time.Duration(o.every), time.Duration(o.from))
-	if err != nil || last.Tick.IsZero() || job.IsNumber(last.Tick) || !last.Tick.Before(before) {
+	if err != nil || !last.HasSucceeded() || job.IsNumber(last.Tick) || !last.Tick.Before(before) {
 		return ""
 	}
-	return fmt.Sprintf(", and may hang: the last finished run was %s", last)
+	return fmt.Sprintf(", and may hang: the last finished run was %s", last.LastSuccess())
 }
 
-// finish stores the tick of a command that has succeeded. It tries that for as long as the lock
-// lasts, because otherwise the job runs again.
+// finish records a successful run. It retries for as long as the lock is held, because otherwise
+// the job would run again.
 func (h *held) finish(o Options, began time.Time) error {
-	name, guard := o.names[0], h.reports[0].Guard()
-	t := &pb.TxnRequest{
-		Compare: []*pb.Compare{keys.Unchanged(string(guard.KeyBytes()), h.reports[0].Token)},
-		Success: []*pb.RequestOp{keys.Put(keys.Tick(name), keys.FormatTick(o.tick), 0), keys.Put(keys.Run(name), keys.FormatRun(began, time.Now(), o.value), 0)},
+	next := h.job.Next // a Schedule of the same job still expects its next tick
+	if every := time.Duration(o.every); every > 0 {
+		next = job.TickOf(o.tick.Add(every+every/2), every, time.Duration(o.from)) // not all local days have 24 hours
+	} else if job.IsNumber(o.tick) {
+		next = time.Time{}
 	}
+	success := h.job.Succeed(keys.Success{Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}, next)
 	err, ended := atEnd(h, func() error {
 		for {
-			r := h.Etcd.CommitAlone(h.Etcd.Within(h.lost), t)
-			switch err := r.Err; {
-			case errors.Is(err, rpctypes.ErrPermissionDenied) && len(t.Success) > 1: // the user may have permission for the tick only
-				t.Success = t.Success[:1]
-				continue
-			case err == nil && !r.Value.Succeeded:
-				return exit.Failure{Status: exit.Lost, Text: "the lock was lost"}
-			case err != nil && h.lost.Err() != nil:
-				return locker.ErrNoAnswer
-			case !errors.Is(err, locker.ErrNoAnswer):
+			if err := h.record(success); !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
 				return err
 			}
 		}
@@ -105,10 +103,30 @@ func (h *held) finish(o Options, began time.Time) error {
 	return h.Explain(err)
 }
 
-// finished returns the last finished run of the job, unless its tick cannot be compared with
-// others.
-func (h *held) finished(ctx context.Context, o Options) (last job.Run, err error) {
-	last, err = state.LastRun(ctx, h.Conn, o.names[0])
+// record stores as much of an update as the user may write, provided that the lock is still held.
+func (h *held) record(u keys.Update) error {
+	guard := h.reports[0].Guard()
+	held := []*pb.Compare{keys.Unchanged(string(guard.KeyBytes()), h.reports[0].Token)}
+	for n := keys.RecordKeys - h.job.Denied; ; n-- {
+		puts := u.Puts(h.job.Name, n)
+		if len(puts) == 0 {
+			return nil
+		}
+		switch r := h.Etcd.CommitAlone(h.Etcd.Within(h.lost), &pb.TxnRequest{Compare: held, Success: puts}); {
+		case errors.Is(r.Err, rpctypes.ErrPermissionDenied) && n > 1:
+		case r.Err == nil && !r.Value.Succeeded:
+			return exit.Failure{Status: exit.Lost, Text: "the lock was lost"}
+		case r.Err != nil && h.lost.Err() != nil:
+			return locker.ErrNoAnswer
+		default:
+			return r.Err
+		}
+	}
+}
+
+// readJob reads the job's record, and rejects a tick that is too far in the future.
+func (h *held) readJob(ctx context.Context, o Options) (last job.Job, err error) {
+	last, err = state.Job(ctx, h.Conn, o.names[0])
 	if err == nil && time.Until(last.Tick) > keys.MaxAhead {
 		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s was run for %s, which is more than an hour ahead of the clock of this host. "+
 			"If this clock is right, another one was wrong, and this command lets the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.forgetting(o.names[0]))}

@@ -86,7 +86,7 @@ func takeAll(waiting context.Context, settings *connect.Settings, o Options, say
 		err = context.Cause(t.lost) // of a lock that was lost while the run took the others
 	}
 	if err == nil && !o.tick.IsZero() {
-		h.last, err = h.finished(waiting, o)
+		h.job, err = h.readJob(waiting, o)
 	}
 	if err != nil {
 		h.hurry = waiting.Err() != nil

@@ -78,15 +78,18 @@ func (k Keyspace) Holders() []Holder {
 	return slices.DeleteFunc(AsShown(all), func(h Holder) bool { return k.pattern != nil && !k.has(h.Label()) })
 }
 
-// Runs returns the last finished run of each job, sorted by name.
-func (k Keyspace) Runs() (runs []job.Run) {
-	for key, kv := range k.KVs {
-		if name, isJob := keys.JobOf(key); isJob && key == keys.Tick(name) && k.has(name) {
-			if r, ok := job.ParseRun(name, kv, k.KVs[keys.Run(name)]); ok {
-				runs = append(runs, r)
-			}
+// Jobs returns the jobs, sorted by name.
+func (k Keyspace) Jobs() (jobs []job.Job) {
+	for key := range k.KVs {
+		name, isJob := keys.JobOf(key)
+		// Each job is found by one key: its tick, or its status if it has only ever failed.
+		if !isJob || !k.has(name) || key != keys.Tick(name) && (key != keys.Status(name) || k.KVs[keys.Tick(name)] != nil) {
+			continue
+		}
+		if j, ok := job.Parse(name, k.KVs); ok && j.Exists() {
+			jobs = append(jobs, j)
 		}
 	}
-	slices.SortFunc(runs, func(a, b job.Run) int { return strings.Compare(a.Job, b.Job) })
-	return runs
+	slices.SortFunc(jobs, func(a, b job.Job) int { return strings.Compare(a.Name, b.Name) })
+	return jobs
 }

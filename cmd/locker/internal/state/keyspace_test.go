@@ -36,8 +36,8 @@ func TestKeyspace_Plain(t *testing.T) {
 			for _, h := range k.Holders() {
 				all = append(all, h.Name+" "+h.Value)
 			}
-			for _, r := range k.Runs() {
-				all = append(all, r.Job+" "+job.ShowTick(r.Tick.UTC()))
+			for _, r := range k.Jobs() {
+				all = append(all, r.Name+" "+job.ShowTick(r.Tick.UTC()))
 			}
 			return strings.Join(all, ", ")
 		}
@@ -89,8 +89,8 @@ func TestSelect(t *testing.T) {
 			for _, h := range k.Holders() {
 				names = append(names, h.Label())
 			}
-			for _, r := range k.Runs() {
-				names = append(names, r.Job)
+			for _, r := range k.Jobs() {
+				names = append(names, r.Name)
 			}
 			require.Equal(t, want, names, arg)
 			require.Len(t, k.KVs, len(want), arg)

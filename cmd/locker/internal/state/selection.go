@@ -26,7 +26,7 @@ func Select(ctx context.Context, c *connect.Conn, arg string) (Selection, error)
 	if !isPattern {
 		return literal, nil
 	}
-	if k, err := Read(ctx, c, literal); err != nil || len(k.Holders())+len(k.Runs()) > 0 {
+	if k, err := Read(ctx, c, literal); err != nil || len(k.Holders())+len(k.Jobs()) > 0 {
 		return literal, err
 	}
 	pattern, err := regexp.Compile("(?s)^" + strings.ReplaceAll(regexp.QuoteMeta(arg), `\*`, ".*"))

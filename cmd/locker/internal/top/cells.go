@@ -17,7 +17,7 @@ func (r *row) line(leases lifetimes, expanded bool, now time.Time) (l line) {
 	l[nameColumn].text = show.Word(r.name)
 	l[holderColumn] = r.holderCell(silent, expanded)
 	l[renewedColumn].head = renewed
-	l[lastRunColumn].head = lastRun(r.last, now)
+	l[lastRunColumn].head = lastRun(r.job, now)
 	if r.kind == blocked {
 		l[renewedColumn].head = "never"
 	} else if len(r.holders) > 0 {
@@ -68,8 +68,8 @@ func (r *row) holderCell(silent *client, expanded bool) cell {
 		}
 	case r.kind == share:
 		count = plural(len(r.replicas), "replica")
-	case n == 0 && len(r.waiters) == 0 && r.last.Value != "":
-		return cell{head: "last: ", text: show.Text(r.last.Value)}
+	case n == 0 && len(r.waiters) == 0 && r.job.Success.Value != "":
+		return cell{head: "last: ", text: show.Text(r.job.Success.Value)}
 	case n == 0:
 		return cell{}
 	case r.kind == blocked:
@@ -130,20 +130,26 @@ func renewal(clients []client, leases lifetimes) (text string, silent *client) {
 	return worst.String(), nil
 }
 
-// lastRun returns how long ago a run finished. If the job didn't record that, it describes the
-// run's tick.
-func lastRun(r job.Run, now time.Time) string {
-	switch {
-	case r.Tick.IsZero():
+// lastRun returns how long a job has been failing, or else how long ago its last run finished. If
+// the job didn't record that, it describes the run's tick.
+func lastRun(j job.Job, now time.Time) string {
+	age := func(t time.Time) string { return show.Duration(max(0, now.Sub(t))) } // the job's host may have a fast clock
+	switch s := j.Success; {
+	case !j.Exists():
 		return ""
-	case !r.Ended.IsZero():
-		return show.Duration(max(0, now.Sub(r.Ended))) + " ago" // the job's host may have a fast clock
-	case job.IsNumber(r.Tick):
-		return "tick " + job.ShowTick(r.Tick)
-	case r.Tick.After(now):
-		return "tick in " + show.Duration(r.Tick.Sub(now))
+	case !j.FailingSince.IsZero():
+		return "failing " + age(j.FailingSince)
+	case !j.HasSucceeded():
+		return "never"
+	case !s.Ended.IsZero():
+		return age(s.Ended) + " ago"
+	case job.IsNumber(s.Tick):
+		return "tick " + job.ShowTick(s.Tick)
+	case s.Tick.After(now):
+		return "tick in " + show.Duration(s.Tick.Sub(now))
+	default:
+		return "tick " + age(s.Tick) + " ago"
 	}
-	return "tick " + show.Duration(now.Sub(r.Tick)) + " ago"
 }
 
 func plural(n int, noun string) string {

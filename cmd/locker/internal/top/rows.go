@@ -33,7 +33,7 @@ type client struct {
 }
 
 // A row is a lock, or all the keys of a read-write lock, a semaphore or a Share. It includes the
-// last run of the job with the same name.
+// record of the job with the same name.
 type row struct {
 	name       string
 	kind       kind
@@ -41,7 +41,7 @@ type row struct {
 	waiters    []client // in FIFO order
 	replicas   []client // of a Share
 	partitions int      // of a Share; 0 if the selection excludes some of them
-	last       job.Run
+	job        job.Job
 }
 
 // fold groups keys into rows. The locks with the most waiters come first, then those that have been
@@ -62,16 +62,16 @@ func fold(s snapshot) []*row {
 		}
 		r.add(s, h, isReplica)
 	}
-	for _, run := range s.Runs() {
+	for _, j := range s.Jobs() {
 		var r *row
 		for kind := range share {
-			r = cmp.Or(r, index[identity{run.Job, kind}])
+			r = cmp.Or(r, index[identity{j.Name, kind}])
 		}
 		if r == nil {
-			r = &row{name: run.Job}
+			r = &row{name: j.Name}
 			rows = append(rows, r)
 		}
-		r.last = run
+		r.job = j
 	}
 	byArrival := func(a, b client) int { return cmp.Compare(a.revision, b.revision) }
 	for _, r := range rows {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/internal/keys"
@@ -92,6 +93,18 @@ func screen(t *testing.T, v *view, width, height int, after time.Duration) []str
 
 func renewedAgo(seconds time.Duration) state.Lifetime {
 	return state.Lifetime{Granted: 15 * time.Second, Age: seconds * time.Second}
+}
+
+func TestLastRun(t *testing.T) {
+	hourAgo := epoch.Add(-time.Hour)
+	for want, record := range map[string]keys.Record{
+		"":           {},
+		"never":      {Tick: hourAgo},
+		"1h ago":     {Tick: hourAgo, Success: keys.Success{Tick: hourAgo, Ended: hourAgo}},
+		"failing 1h": keys.Record{}.Fail(keys.Attempt{Tick: hourAgo, Ended: hourAgo, Outcome: keys.Failed}).Record,
+	} {
+		require.Equal(t, want, lastRun(job.Job{Record: record}, epoch))
+	}
 }
 
 func TestView_Rows(t *testing.T) {

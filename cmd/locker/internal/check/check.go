@@ -1,0 +1,147 @@
+// Package check judges jobs by their records, and formats the result for Nagios or Prometheus. It
+// sends no requests.
+package check
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+// A Status is an exit status from the Monitoring Plugins guidelines.
+type Status int
+
+const (
+	OK       Status = 0
+	Critical Status = 2
+	Unknown  Status = 3
+)
+
+const (
+	// grace is added to a job's interval, because runs vary in length.
+	grace = 2 * time.Hour
+
+	// defaultWithin is the shortest default limit, which suits a daily job.
+	defaultWithin = 24*time.Hour + grace
+
+	// The line must fit the 1,024 bytes that NRPE 2 transmits. So it describes at most maxShown jobs
+	// and cuts names and values at maxText bytes.
+	maxShown = 3
+	maxText  = 80
+	maxLine  = 1000
+)
+
+// Jobs returns the worst status among the jobs, and describes those that need attention. within is
+// 0 for the default. holderOf returns who holds a job's lock; it is called only for late jobs that
+// are shown, because a hung run keeps all other hosts from the job.
+func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job string) string) (Status, string) {
+	type finding struct {
+		name   string
+		status Status
+		text   string
+	}
+	var findings []finding
+	longest := time.Duration(0)
+	for _, j := range jobs {
+		limit := cmp.Or(within, limitOf(j))
+		longest = max(longest, limit)
+		if status, text := judge(j, now, limit); status != OK || j.Failing() != "" || len(jobs) == 1 {
+			findings = append(findings, finding{j.Name, status, text})
+		}
+	}
+	switch {
+	case len(jobs) == 0:
+		return Unknown, "no job has finished"
+	case len(findings) == 0:
+		return OK, fmt.Sprintf("%d jobs have finished within %s", len(jobs), show.Duration(longest))
+	}
+	severity := []Status{Critical, Unknown, OK}
+	slices.SortStableFunc(findings, func(a, b finding) int { return slices.Index(severity, a.status) - slices.Index(severity, b.status) })
+	var texts []string
+	for _, f := range findings[:min(len(findings), maxShown)] {
+		if f.status != OK {
+			if holder := holderOf(f.name); holder != "" {
+				f.text += ", and " + show.Text(shorten(holder, maxText)) + " holds its lock"
+			}
+		}
+		texts = append(texts, f.text)
+	}
+	text := strings.Join(texts, "; ")
+	if len(findings) > maxShown {
+		text = fmt.Sprintf("%d of %d jobs are late or failing: %s; and %d more", len(findings), len(jobs), text, len(findings)-maxShown)
+	}
+	return findings[0].status, text
+}
+
+// limitOf returns the default for -within.
+func limitOf(j job.Job) time.Duration {
+	if j.Next.IsZero() {
+		return defaultWithin
+	}
+	return max(defaultWithin, j.Next.Add(grace).Sub(j.Tick))
+}
+
+// judge returns one job's status and the reason for it.
+func judge(j job.Job, now time.Time, within time.Duration) (status Status, text string) {
+	j.Name, j.Success.Value = shorten(j.Name, maxText), shorten(j.Success.Value, maxText)
+	name, last, end := show.Text(j.Name), j.LastSuccess(), j.End()
+	switch age := now.Sub(end); {
+	case !j.HasSucceeded() && j.Failing() == "" && now.Before(j.Next.Add(grace)):
+		status, text = Unknown, fmt.Sprintf("no run of %s has finished yet; its first tick is at %s", name, job.ShowTime(j.Next))
+	case !j.HasSucceeded():
+		status, text = Critical, fmt.Sprintf("no run of %s has finished", name)
+	case end.IsZero():
+		status, text = Unknown, fmt.Sprintf("%s has finished %s, at an unknown time", name, last)
+	case age < -keys.MaxAhead:
+		status, text = Unknown, fmt.Sprintf("%s has finished %s, which is in the future; check the clocks", name, last)
+	case age > within:
+		status, text = Critical, fmt.Sprintf("%s has not finished for %s; the last run was %s", name, show.Duration(age), last)
+	case j.Success.Ended.IsZero():
+		status, text = OK, fmt.Sprintf("%s has finished %s", name, last)
+	default:
+		status, text = OK, fmt.Sprintf("%s has finished %s ago, %s", name, show.Duration(max(age, 0)), last)
+	}
+	if failing := j.Failing(); failing != "" {
+		text += ", and it has been " + failing
+	}
+	if j.Denied > 0 {
+		text += " (" + missingPermission(j) + ")"
+	}
+	return status, text
+}
+
+// missingPermission names the first key of a job's record that the user may not read.
+func missingPermission(j job.Job) string {
+	key := keys.OfJob(j.Name)[keys.RecordKeys-j.Denied]
+	effect := "failures are not shown"
+	if key == keys.Run(j.Name) {
+		effect = "the age counts from the tick"
+	}
+	return fmt.Sprintf("no permission to read %s, so %s; grant the prefix %s", show.Text(key), effect, show.Text(keys.Tick(j.Name)))
+}
+
+// Line returns the line that the plugin prints. Nagios would take anything after a vertical bar for
+// performance data.
+func Line(status Status, text string) string {
+	word := map[Status]string{OK: "OK", Critical: "CRITICAL", Unknown: "UNKNOWN"}[status]
+	return shorten(word+": "+strings.NewReplacer("|", `\x7c`, "\n", " ").Replace(text), maxLine)
+}
+
+// shorten cuts a text to at most limit bytes, at the end of a character.
+func shorten(text string, limit int) string {
+	if len(text) <= limit {
+		return text
+	}
+	end := limit - len("...")
+	for end > 0 && !utf8.RuneStart(text[end]) {
+		end--
+	}
+	return text[:end] + "..."
+}

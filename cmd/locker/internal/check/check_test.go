@@ -1,0 +1,149 @@
+package check
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+	"time"
+	"unicode/utf8"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+func TestMain(m *testing.M) {
+	time.Local = time.UTC
+	os.Exit(m.Run())
+}
+
+var (
+	now = time.Date(2026, 2, 1, 2, 20, 0, 0, time.UTC)
+	day = time.Date(2026, 1, 31, 0, 0, 0, 0, time.UTC)
+)
+
+// ended returns the record of a job whose last run succeeded at t.
+func ended(t time.Time) keys.Record {
+	return keys.Record{Tick: day, Success: keys.Success{Tick: day, Began: t, Ended: t, Value: "db-2:47"}}
+}
+
+// tickOnly returns the record of a job that has stored nothing but its tick.
+func tickOnly(tick time.Time) keys.Record {
+	return keys.Record{Tick: tick, Success: keys.Success{Tick: tick}}
+}
+
+func failed(r keys.Record, outcome keys.Outcome) keys.Record {
+	return r.Fail(keys.Attempt{Tick: now, Ended: now.Add(-time.Hour), Outcome: outcome}).Record
+}
+
+func free(string) string { return "" }
+
+func TestJobs_One(t *testing.T) {
+	started := keys.Record{Tick: day, Next: now.Add(time.Hour)}
+	for want, record := range map[string]keys.Record{
+		"OK: db has finished 23h ago, 2026-01-31 02:31 by db-2:47":                                                ended(day.Add(151 * time.Minute)),
+		"OK: db has finished 0s ago, 2026-02-01 02:21 by db-2:47":                                                 ended(now.Add(time.Minute)), // by another clock
+		"CRITICAL: db has not finished for 27h; the last run was 2026-01-30 23:20 by db-2:47":                     ended(now.Add(-27 * time.Hour)),
+		"UNKNOWN: db has finished 2027-02-01 02:20 by db-2:47, which is in the future; check the clocks":          ended(now.AddDate(1, 0, 0)),
+		"CRITICAL: db has not finished for 26h; the last run was for 2026-01-31T00:00:00Z":                        tickOnly(day),
+		"OK: db has finished for 2026-02-01T00:00:00Z":                                                            tickOnly(day.AddDate(0, 0, 1)),
+		"UNKNOWN: db has finished for 52, at an unknown time":                                                     tickOnly(time.Unix(0, 52)),
+		"UNKNOWN: no run of db has finished yet; its first tick is at 2026-02-01 03:20":                           started,
+		"CRITICAL: no run of db has finished":                                                                     {Tick: day, Next: now.Add(-3 * time.Hour)},
+		"CRITICAL: no run of db has finished, and it has been failing since 2026-02-01 01:20 (panic)":             failed(started, keys.Panicked),
+		"OK: db has finished 5h ago, 2026-01-31 21:20 by db-2:47, and it has been failing since 2026-02-01 01:20": failed(ended(now.Add(-5*time.Hour)), keys.Failed),
+	} {
+		require.Equal(t, want, Line(Jobs([]job.Job{{Name: "db", Record: record}}, now, 0, free)))
+	}
+	require.Equal(t, `CRITICAL: no run of "a\nb\x7c" has finished`, Line(Jobs([]job.Job{{Name: "a\nb|"}}, now, 0, free)))
+}
+
+// By default, a job may take its recorded interval plus 2h, and never less than 26h.
+func TestJobs_DefaultLimit(t *testing.T) {
+	const month = 30 * 24 * time.Hour
+	for _, c := range []struct {
+		interval, within, age time.Duration
+		want                  Status
+	}{
+		{month, 0, month + time.Hour, OK},
+		{month, 0, month + 3*time.Hour, Critical},
+		{month, 26 * time.Hour, 27 * time.Hour, Critical},
+		{time.Minute, 0, 25 * time.Hour, OK},
+		{time.Minute, 0, 27 * time.Hour, Critical},
+	} {
+		record := ended(day)
+		record.Next = day.Add(c.interval)
+		status, _ := Jobs([]job.Job{{Name: "db", Record: record}}, day.Add(c.age), c.within, free)
+		require.Equal(t, c.want, status, c)
+	}
+}
+
+// Each panic completes a tick, but the age still counts from the last success.
+func TestJobs_AlwaysPanics(t *testing.T) {
+	record := ended(day)
+	for month := range 3 {
+		tick := day.AddDate(0, month+1, 0)
+		record = record.Fail(keys.Attempt{Tick: tick, Ended: tick, Outcome: keys.Panicked}).Skip(tick.AddDate(0, 1, 0)).Record
+	}
+	status, _ := Jobs([]job.Job{{Name: "db", Record: record}}, record.Tick, 0, free)
+	require.Equal(t, Critical, status)
+}
+
+func TestJobs_Several(t *testing.T) {
+	good := job.Job{Name: "good", Record: ended(now)}
+	require.Equal(t, "OK: 2 jobs have finished within 26h", Line(Jobs([]job.Job{good, good}, now, 0, free)))
+
+	jobs := []job.Job{good, {Name: "failing", Record: failed(ended(now), keys.Failed)}}
+	require.Regexp(t, "^OK: failing .* failing since", Line(Jobs(jobs, now, 0, free)))
+	jobs = append(jobs, job.Job{Name: "number", Record: tickOnly(time.Unix(0, 1))})
+	require.Regexp(t, "^UNKNOWN: number .*; failing ", Line(Jobs(jobs, now, 0, free)))
+	jobs = append(jobs, job.Job{Name: "late"})
+	require.Regexp(t, "^CRITICAL: no run of late .*; number .*; failing ", Line(Jobs(jobs, now, 0, free)))
+}
+
+// The line stays short, and the number of reads small, however many jobs are late.
+func TestJobs_ManyLate(t *testing.T) {
+	for _, long := range []string{"", strings.Repeat("é", 5000), strings.Repeat("\x00|", 5000)} {
+		jobs := []job.Job{{Name: "good", Record: ended(now)}}
+		for i := range 1000 {
+			record := ended(now.AddDate(0, 0, -9))
+			record.Success.Value += long
+			jobs = append(jobs, job.Job{Name: fmt.Sprint("job", i, long), Record: record})
+		}
+		reads := 0
+		line := Line(Jobs(jobs, now, 0, func(string) string { reads++; return "db-3" + long }))
+		require.Regexp(t, `^CRITICAL: 1000 of 1001 jobs are late or failing: "?job0`, line)
+		require.LessOrEqual(t, len(line), 1000)
+		require.True(t, utf8.ValidString(line))
+		require.Equal(t, 3, reads)
+		if long == "" {
+			require.True(t, strings.HasSuffix(line, ", and db-3 holds its lock; and 997 more"), line)
+		}
+	}
+}
+
+func TestJobs_MissingPermission(t *testing.T) {
+	j := job.Job{Name: "db", Record: tickOnly(day), Denied: 2}
+	const says = "no permission to read db/.once/run, so the age counts from the tick; grant the prefix db/.once"
+	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), says)
+	require.Contains(t, Metrics([]job.Job{j}), "\n# "+says+"\n")
+	j.Denied = 1
+	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), "no permission to read db/.once/status")
+}
+
+// Names are escaped, and an unknown time is 0 so that it raises an alert.
+func TestMetrics(t *testing.T) {
+	require.Equal(t, `# HELP locker_job_finished_timestamp_seconds When a run of the job has last succeeded, or 0 if that is unknown.
+# TYPE locker_job_finished_timestamp_seconds gauge
+locker_job_finished_timestamp_seconds{lock="db"} 1769826660
+locker_job_finished_timestamp_seconds{lock="\"a\\\"b\\n\""} 0
+locker_job_finished_timestamp_seconds{lock="number"} 0
+locker_job_finished_timestamp_seconds{lock="started"} 0
+locker_job_finished_timestamp_seconds{lock="wrong clock"} 0
+`, Metrics([]job.Job{
+		{Name: "db", Record: ended(day.Add(151 * time.Minute))}, {Name: "a\"b\n"}, {Name: "number", Record: tickOnly(time.Unix(0, 52))},
+		{Name: "started", Record: keys.Record{Tick: day}}, {Name: "wrong clock", Record: ended(time.Now().AddDate(1, 0, 0))},
+	}))
+}

@@ -1,0 +1,32 @@
+package check
+
+import (
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+var labelEscaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
+
+// Metrics returns the time of each job's last success in the Prometheus text format. An unknown
+// time is 0, so that an alert on the age fires.
+func Metrics(jobs []job.Job) string {
+	const name = "locker_job_finished_timestamp_seconds"
+	var text strings.Builder
+	text.WriteString("# HELP " + name + " When a run of the job has last succeeded, or 0 if that is unknown.\n# TYPE " + name + " gauge\n")
+	for _, j := range jobs {
+		if j.Denied > 1 { // a comment, because cron would mail standard error after every run
+			text.WriteString("# " + missingPermission(j) + "\n")
+		}
+		end := j.End()
+		if end.IsZero() || time.Until(end) > keys.MaxAhead {
+			end = time.Unix(0, 0)
+		}
+		fmt.Fprintf(&text, "%s{lock=\"%s\"} %d\n", name, labelEscaper.Replace(show.Text(j.Name)), end.Unix())
+	}
+	return text.String()
+}

@@ -1,0 +1,125 @@
+// Package schedule decides what a replica of a scheduled job does next. It sends no requests and
+// never reads the clock.
+//
+// [Replica.Decide] is a pure function of the job's record, the schedule and the time. The caller
+// acts on a decision only after it has acquired the job's lock, passed the current record to
+// [Replica.Observe], and decided again.
+package schedule
+
+import (
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+// maxShift bounds how far a tick can move earlier and still count as the same tick with different
+// jitter, such as an offset that each process draws when it starts.
+const maxShift = time.Hour
+
+// An Action is what a replica does next.
+type Action int
+
+const (
+	Wait    Action = iota // nothing is due before Decision.Until
+	Read                  // read the record, and decide again
+	BackOff               // a run has failed; keep reading the record until Decision.Until
+	Run                   // run the job for Decision.Tick
+	Record                // store Decision.Update
+	Stop                  // the schedule has no tick after Decision.Tick
+)
+
+// A Decision is an [Action] and its parameters.
+type Decision struct {
+	Action Action
+	Tick   time.Time
+	Next   time.Time // for Run, the tick after Tick; zero if there is none
+	Until  time.Time
+	Update keys.Update
+}
+
+// Decide returns what the replica should do at the wall-clock time now.
+func (r Replica) Decide(now time.Time) Decision {
+	switch {
+	case !r.review.IsZero() && !now.Before(r.review):
+		return Decision{Action: Read}
+	case r.record.Tick.IsZero():
+		return Decision{Action: Record, Update: r.record.Start(now, r.next)}
+	}
+	from, first := r.firstTick()
+	switch {
+	case first.IsZero():
+		return Decision{Action: Stop, Tick: from}
+	case first.After(now) && r.outdated:
+		return Decision{Action: Record, Update: r.record.Expect(from, first)}
+	case first.After(now):
+		return Decision{Action: Wait, Until: first}
+	case now.Before(r.retry):
+		return Decision{Action: BackOff, Until: r.retry}
+	}
+	tick, next := r.latestTick(first, now)
+	return Decision{Action: Run, Tick: tick, Next: next}
+}
+
+// firstTick returns the first tick that has not completed, or zero if the schedule has ended, and
+// the time from which it was computed.
+func (r Replica) firstTick() (from, first time.Time) {
+	if limit, ahead := r.recordIsAhead(); ahead {
+		return limit, r.next(limit)
+	}
+	from = r.record.Origin()
+	first, recorded := r.next(from), r.record.Next
+	switch {
+	case recorded.IsZero(), recorded.Equal(first):
+		// The schedule is unchanged. Without a record we can't tell, and a lost run is worse than an
+		// early one.
+		return from, first
+	case !recorded.After(r.started):
+		// A tick was already due when this replica brought its schedule, so that tick still runs.
+		return from, recorded.Local()
+	case first.IsZero():
+		return from, first
+	case r.isJitter(recorded, first):
+		return from, recorded.Local()
+	case !first.After(r.started):
+		// The schedule has changed, and the new one was not in force at this tick.
+		return r.started, r.next(r.started)
+	}
+	return from, first
+}
+
+// recordIsAhead reports whether the record was written by a clock that is more than one tick ahead.
+// Such a record completes only the ticks up to limit. If the fast replica is still running, it
+// changes the record again before the tick after that.
+func (r Replica) recordIsAhead() (limit time.Time, ahead bool) {
+	limit = r.next(r.seen)
+	return limit, !limit.IsZero() && r.record.Origin().After(limit)
+}
+
+// isJitter reports whether the recorded tick and this replica's own are the same tick with
+// different jitter. Treating them as a schedule change would lose the run whenever a replica starts
+// between the two.
+func (r Replica) isJitter(recorded, own time.Time) bool {
+	following := r.next(own)
+	if r.random {
+		return recorded.Before(following)
+	}
+	return !own.After(r.started) && recorded.Sub(own) < min(maxShift, following.Sub(own)/2)
+}
+
+// latestTick returns the last tick up to now and the one after it, given a tick that has passed.
+// One run catches up on all of them.
+func (r Replica) latestTick(tick, now time.Time) (latest, next time.Time) {
+	// After a long downtime, skip to the last day's ticks if there are any.
+	if day := now.AddDate(0, 0, -1); tick.Before(day) {
+		if next := r.next(day); !next.IsZero() && !next.After(now) {
+			tick = next
+		}
+	}
+	for {
+		next := r.next(tick)
+		if next.IsZero() || next.After(now) {
+			return tick, next
+		}
+		tick = next
+	}
+}

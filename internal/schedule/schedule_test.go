@@ -1,0 +1,174 @@
+package schedule
+
+import (
+	"cmp"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+// epoch is midnight on a Monday, where weekly periods begin.
+var epoch = time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
+
+const day = 24 * time.Hour
+
+// A store holds the keys of one job, as etcd would.
+type store struct {
+	kvs      map[string]*mvccpb.KeyValue
+	revision int64
+}
+
+func (s *store) write(u keys.Update) {
+	if s.revision++; s.kvs == nil {
+		s.kvs = map[string]*mvccpb.KeyValue{}
+	}
+	for _, op := range u.Puts("job", keys.RecordKeys) {
+		put := op.GetRequestPut()
+		created := cmp.Or(keys.OrZero(s.kvs[string(put.Key)]).CreateRevision, s.revision)
+		s.kvs[string(put.Key)] = &mvccpb.KeyValue{Value: put.Value, CreateRevision: created, ModRevision: s.revision}
+	}
+}
+
+func (s *store) read() (record keys.Record, revision int64) {
+	tick := s.kvs[keys.Tick("job")]
+	record, _ = keys.ParseRecord(tick, s.kvs[keys.Run("job")], s.kvs[keys.Status("job")])
+	return record, keys.OrZero(tick).ModRevision
+}
+
+// decide returns a replica's decision, after a read unless it is waiting.
+func (s *store) decide(r *Replica, now time.Time) Decision {
+	*r = r.At(now)
+	if d := r.Decide(now); d.Action == Wait {
+		return d
+	}
+	record, revision := s.read()
+	*r = r.Observe(now, record, revision, true)
+	return r.Decide(now)
+}
+
+// serve runs a replica from one time to another, and returns when it ran the job.
+func (s *store) serve(r *Replica, from, to time.Duration) (runs []time.Duration) {
+	for at := from; at < to; {
+		now := epoch.Add(at)
+		switch d := s.decide(r, now); d.Action {
+		case Record:
+			s.write(d.Update)
+			*r = r.Recorded(d.Update)
+		case Run:
+			_, update := r.Finish(d, keys.Succeeded, now, now, "v")
+			s.write(update)
+			runs = append(runs, at)
+		default:
+			at += time.Minute
+		}
+	}
+	return runs
+}
+
+// deploy is serve for a new replica.
+func (s *store) deploy(next func(time.Time) time.Time, from, to time.Duration) []time.Duration {
+	r := New(next, epoch.Add(from))
+	return s.serve(&r, from, to)
+}
+
+// at returns a schedule with ticks at the given offsets into each period.
+func at(period time.Duration, offsets ...time.Duration) func(time.Time) time.Time {
+	return func(t time.Time) (next time.Time) {
+		for _, offset := range offsets {
+			if tick := (timetable{period: period, phase: offset}).base(t); next.IsZero() || tick.Before(next) {
+				next = tick
+			}
+		}
+		return next
+	}
+}
+
+// every returns a schedule like cron's @every, whose ticks are relative to the last one.
+func every(d time.Duration) func(time.Time) time.Time {
+	return func(t time.Time) time.Time { return t.Truncate(time.Second).Add(d) }
+}
+
+// A schedule changes on Wednesday at 16:10. The next run is at the new schedule's next tick, even if
+// the service restarts before then, or is down at that time.
+func TestScheduleChanges(t *testing.T) {
+	const h, week, change = time.Hour, 7 * day, 2*day + 16*time.Hour + 10*time.Minute
+	for name, c := range map[string]struct {
+		before, after func(time.Time) time.Time
+		first         time.Duration
+	}{
+		"another hour is added": {at(day, 9*h), at(day, 9*h, 14*h), 3*day + 9*h},
+		"later in the day":      {at(day, 9*h), at(day, 14*h), 3*day + 14*h},
+		"earlier in the day":    {at(day, 20*h), at(day, 9*h), 3*day + 9*h},
+		"later in the week":     {at(week, day+9*h), at(week, 2*day+9*h), week + 2*day + 9*h},
+		"before the first run":  {at(week, 4*day), at(week, day), week + day},
+		"weekly to daily":       {at(week, 9*h), at(day, 9*h), 3*day + 9*h},
+		"daily to weekly":       {at(day, 9*h), at(week, 9*h), week + 9*h},
+		"daily to hourly":       {at(day, 0), at(h, 0), change + 50*time.Minute},
+		"daily to an interval":  {at(day, h), every(12 * h), change + 12*h},
+		"a shorter interval":    {every(day), every(6 * h), change + 6*h},
+		"an interval to daily":  {every(day), at(day, 9*h), 3*day + 9*h},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for _, down := range []time.Duration{0, 5 * time.Minute} {
+				var s store
+				s.deploy(c.before, 0, change)
+				require.Empty(t, s.deploy(c.after, change, change+time.Minute))
+				require.Empty(t, s.deploy(c.after, change+time.Minute, c.first))
+				require.Equal(t, []time.Duration{c.first + down}, s.deploy(c.after, c.first+down, c.first+10*time.Minute))
+			}
+		})
+	}
+}
+
+// A replica of the previous deployment runs the job once more and records its own next tick. The new
+// replica corrects that, so that the tick doesn't look missed later.
+func TestRollingDeploy(t *testing.T) {
+	var s store
+	old, fresh := New(at(5*time.Minute, 0), epoch), New(at(7*day, 0), epoch.Add(8*time.Minute))
+	s.serve(&old, 0, 8*time.Minute)
+	require.Empty(t, s.serve(&fresh, 8*time.Minute, 9*time.Minute))
+	require.Equal(t, []time.Duration{10 * time.Minute}, s.serve(&old, 9*time.Minute, 12*time.Minute))
+	require.Empty(t, s.serve(&fresh, 12*time.Minute, time.Hour))
+	require.Empty(t, s.deploy(at(7*day, 0), day, 2*day))
+}
+
+// Without a record, a change looks like a missed tick, which runs. If nothing is due, the replica
+// adds the next tick to the record.
+func TestWithoutRecord(t *testing.T) {
+	for deploy, want := range map[time.Duration][]time.Duration{time.Hour: nil, 10 * time.Hour: {10 * time.Hour}} {
+		var s store
+		s.deploy(at(day, 0), -time.Hour, time.Minute)
+		delete(s.kvs, keys.Status("job"))
+		require.Equal(t, want, s.deploy(at(day, 9*time.Hour), deploy, deploy+time.Hour))
+		record, _ := s.read()
+		require.Equal(t, at(day, 9*time.Hour)(epoch.Add(deploy)), record.Next)
+	}
+}
+
+// One replica's run fails after the next tick. Another replica doesn't back off from that tick.
+func TestFailureAfterTheNextTick(t *testing.T) {
+	var s store
+	hourly := at(time.Hour, 0)
+	s.deploy(hourly, 0, time.Minute)
+	a, b := New(hourly, epoch), New(hourly, epoch)
+	tick, end := epoch.Add(time.Hour), epoch.Add(2*time.Hour+time.Second)
+	require.Equal(t, Run, s.decide(&a, tick).Action)
+	require.Equal(t, Run, s.decide(&b, end).Action)
+	_, update := a.Finish(Decision{Tick: tick}, keys.Failed, tick, end, "v")
+	s.write(update)
+	d := s.decide(&b, end)
+	require.Equal(t, Run, d.Action)
+	require.WithinDuration(t, tick.Add(time.Hour), d.Tick, 0)
+}
+
+// A replica starts with a clock that is a year ahead, and the clock is then corrected.
+func TestClockIsSetBack(t *testing.T) {
+	var s store
+	r := New(at(time.Hour, 0), epoch.Add(365*day))
+	s.serve(&r, 365*day, 365*day+time.Minute)
+	require.Equal(t, []time.Duration{2 * time.Hour, 3 * time.Hour}, s.serve(&r, time.Minute, 3*time.Hour+time.Minute))
+}
