@@ -16,6 +16,7 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/lockertest"
 )
 
 // record returns the record of the job named "job".
@@ -101,6 +102,19 @@ func TestOnce_Record(t *testing.T) {
 		require.NoError(t, err)
 		require.True(t, ran)
 		require.Equal(t, keys.Success{Tick: tick, Began: tick, Ended: tick.Add(time.Minute), Value: "v"}, p.record(t).Success)
+	})
+}
+
+// If etcd is unresponsive after a failed run, Once waits for one timeout, not two.
+func TestOnce_FailsWhileEtcdIsUnresponsive(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, began := server.NewClient(locker.WithTimeout(time.Second)), time.Now()
+		_, err := c.Once(t.Context(), "job", "v", began, func(context.Context, int64) error { server.Freeze(); return errOwn })
+		require.ErrorIs(t, err, errOwn)
+		require.ErrorIs(t, err, locker.ErrNoAnswer)
+		require.Less(t, time.Since(began), 1500*time.Millisecond)
+		server.Thaw()
+		require.NoError(t, server.NewClient().WaitAtMost(2*time.Second).Do(t.Context(), "job", "v", func(context.Context, int64) error { return nil }))
 	})
 }
 

@@ -172,3 +172,26 @@ func TestClockIsSetBack(t *testing.T) {
 	s.serve(&r, 365*day, 365*day+time.Minute)
 	require.Equal(t, []time.Duration{2 * time.Hour, 3 * time.Hour}, s.serve(&r, time.Minute, 3*time.Hour+time.Minute))
 }
+
+// Setting the clock back doesn't lengthen a backoff.
+func TestClockIsSetBackDuringBackoff(t *testing.T) {
+	var s store
+	s.deploy(at(day, 0), 0, time.Minute)
+	r, now := New(at(day, 0), epoch), epoch.Add(day+5*time.Hour)
+	d := s.decide(&r, now)
+	r, update := r.Finish(d, keys.Failed, now, now, "v")
+	s.write(update)
+	require.Equal(t, BackOff, s.decide(&r, now).Action)
+	now = now.Add(-4 * time.Hour)
+	require.Equal(t, BackOff, s.decide(&r, now).Action)
+	require.Equal(t, Run, s.decide(&r, now.Add(minBackoff)).Action)
+}
+
+// A replica with a slow clock leaves the record alone.
+func TestClockIsBehind(t *testing.T) {
+	var s store
+	s.deploy(at(time.Hour, 0), day, day+90*time.Minute)
+	before := s.revision
+	require.Empty(t, s.deploy(at(time.Hour, 0), 0, time.Hour))
+	require.Equal(t, before, s.revision)
+}

@@ -35,6 +35,8 @@ var changed = map[string]map[string]string{released: {
 	"TestSchedule_Changed": "After a change of the schedule, no run begins at once.",
 	"TestShare_FnPanics":   "It calls runtime.Goexit in place of a panic, and that counts as a return.",
 	"TestReport_JSON":      "The error of a wait behind another goroutine of the client names the holder.",
+
+	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
 }}
 
 // Today's code passes the tests of earlier versions that use the library as programs do. The first
