@@ -12,16 +12,16 @@ import (
 // A Record is what etcd stores about a job. It is written only under the job's lock. Its JSON is
 // the value of the [Status] key. A time is zero if it is unknown or doesn't apply.
 type Record struct {
-	// Tick is the value of the [Tick] key: no tick up to this one is due. It does not imply success,
-	// because Schedule also advances it when it first starts and after a panic.
+	// Tick is the value of the [Tick] key: no tick up to this one is due. It does not imply
+	// success, because Schedule also advances it when it first starts and after a panic.
 	Tick time.Time `json:"tick,omitzero"`
 
 	Success      Success   `json:"success,omitzero"`
 	Attempt      Attempt   `json:"attempt,omitzero"`
 	FailingSince time.Time `json:"failing_since,omitzero"` // end of the first failure since Success
 
-	// Next is the first tick after Tick that the schedule expects. It was computed from Tick, or from
-	// From if a schedule change has skipped the ticks in between.
+	// Next is the first tick after Tick that the schedule expects. It was computed from Tick, or
+	// from From if a schedule change has skipped the ticks in between.
 	From time.Time `json:"from,omitzero"`
 	Next time.Time `json:"next,omitzero"`
 }
@@ -67,8 +67,9 @@ func (r Record) Origin() time.Time {
 // ParseRecord returns the record in the keys from [OfJob], each of which may be nil. ok is false if
 // the first key holds anything but a tick.
 //
-// Older clients, and users without permission for the other keys, write only the tick. So the status
-// counts only while it names the current tick. Without a status, the tick counts as a success.
+// Older clients, and users without permission for the other keys, write only the tick. So the
+// status counts only while it names the current tick. Without a status, the tick counts as a
+// success.
 func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 	if tick != nil {
 		if r.Tick, ok = ParseTick(tick.Value); !ok {
@@ -100,7 +101,8 @@ type Update struct {
 
 // Start returns the update for a schedule that starts at now.
 func (r Record) Start(now time.Time, next func(time.Time) time.Time) Update {
-	// Clients of commit dba4b9b take a whole second that is not in their schedule for a schedule change.
+	// Clients of commit dba4b9b take a whole second that is not in their schedule for a schedule
+	// change.
 	r.Tick = now.Truncate(time.Second).Add(time.Duration(max(1, now.Nanosecond())))
 	r.From, r.Next = time.Time{}, next(r.Tick)
 	return Update{Record: r, tick: true}
@@ -156,7 +158,8 @@ func (u Update) Puts(job string, n int) (ops []*pb.RequestOp) {
 	return ops
 }
 
-// lastTime is the latest time that RFC 3339 can express. A schedule may use a later one for "never".
+// lastTime is the latest time that RFC 3339 can express. A schedule may use a later one for
+// "never".
 var lastTime = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)
 
 // format returns the value of the [Status] key.

@@ -37,7 +37,8 @@ func TestProperties(t *testing.T) {
 	}
 }
 
-// A timetable has a base tick at each multiple of period plus phase, which it delays by up to delay.
+// A timetable has a base tick at each multiple of period plus phase, which it delays by up to
+// delay.
 type timetable struct {
 	period, phase, delay time.Duration
 	kind                 string // of the delay: "fixed", "per process" or "per call"

@@ -70,8 +70,8 @@ func (r Replica) firstTick() (from, first time.Time) {
 	first, recorded := r.next(from), r.record.Next
 	switch {
 	case recorded.IsZero(), recorded.Equal(first):
-		// The schedule is unchanged. Without a record we can't tell, and a lost run is worse than an
-		// early one.
+		// The schedule is unchanged. Without a record we can't tell, and a lost run is worse than
+		// an early one.
 		return from, first
 	case !recorded.After(r.started):
 		// A tick was already due when this replica brought its schedule, so that tick still runs.

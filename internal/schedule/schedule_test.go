@@ -92,8 +92,8 @@ func every(d time.Duration) func(time.Time) time.Time {
 	return func(t time.Time) time.Time { return t.Truncate(time.Second).Add(d) }
 }
 
-// A schedule changes on Wednesday at 16:10. The next run is at the new schedule's next tick, even if
-// the service restarts before then, or is down at that time.
+// A schedule changes on Wednesday at 16:10. The next run is at the new schedule's next tick, even
+// if the service restarts before then, or is down at that time.
 func TestScheduleChanges(t *testing.T) {
 	const h, week, change = time.Hour, 7 * day, 2*day + 16*time.Hour + 10*time.Minute
 	for name, c := range map[string]struct {
@@ -124,8 +124,8 @@ func TestScheduleChanges(t *testing.T) {
 	}
 }
 
-// A replica of the previous deployment runs the job once more and records its own next tick. The new
-// replica corrects that, so that the tick doesn't look missed later.
+// A replica of the previous deployment runs the job once more and records its own next tick. The
+// new replica corrects that, so that the tick doesn't look missed later.
 func TestRollingDeploy(t *testing.T) {
 	var s store
 	old, fresh := New(at(5*time.Minute, 0), epoch), New(at(7*day, 0), epoch.Add(8*time.Minute))

@@ -31,8 +31,8 @@ const (
 	// defaultWithin is the shortest default limit, which suits a daily job.
 	defaultWithin = 24*time.Hour + grace
 
-	// The line must fit the 1,024 bytes that NRPE 2 transmits. So it describes at most maxShown jobs
-	// and cuts names and values at maxText bytes.
+	// The line must fit the 1,024 bytes that NRPE 2 transmits. So it describes at most maxShown
+	// jobs and cuts names and values at maxText bytes.
 	maxShown = 3
 	maxText  = 80
 	maxLine  = 1000

@@ -139,8 +139,8 @@ func change(c *connect.Conn, h state.Holder, op *pb.RequestOp) error {
 	if r.Err != nil || r.Value.Succeeded {
 		return c.Explain(r.Err)
 	}
-	// An earlier attempt of the same request may have made the change. A deletion leaves no trace, but
-	// the holder is gone either way.
+	// An earlier attempt of the same request may have made the change. A deletion leaves no trace,
+	// but the holder is gone either way.
 	if put := op.GetRequestPut(); put == nil && r.Pending || put != nil && keys.OrZero(keys.At(r.Value, 0)).Lease == put.Lease {
 		return nil
 	}

@@ -39,7 +39,8 @@ func (h *held) runOnce(o Options, run func() error) error {
 		show.Notice("%s has also run %s ago, in the interval before; if that happens each time, begin the intervals of -every at another hour, as with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
 	}
 	if err := run(); err != nil {
-		// Only monitoring needs the record of a failure, so it gets one attempt and its error is ignored.
+		// Only monitoring needs the record of a failure, so it gets one attempt and its error is
+		// ignored.
 		if lost := exit.StatusOf(err) == exit.Lost && err.Error() != ""; !lost {
 			failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
 			atEnd(h, func() error { return h.record(failure) })
