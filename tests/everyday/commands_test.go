@@ -32,11 +32,8 @@ type command struct {
 // A step advances an invocation or checks its result.
 type step func(in *invocation) error
 
-// The ticks of `run -once` and of an overdue job.
-const (
-	onceTick    = "2020-01-02T03:04:05Z"
-	overdueTick = -48 * time.Hour // from now
-)
+// onceTick is the tick of `run -once`.
+const onceTick = "2020-01-02T03:04:05Z"
 
 var commands = []command{
 	{line: "run NAME", begin: acquires, finish: releases("")},
@@ -50,7 +47,7 @@ var commands = []command{
 
 	{line: "list -json NAME", finish: steps(blocked, exits(0), printsJSON(object{Held: true, Value: theirs}))},
 	{line: "list -clients NAME", finish: steps(blocked, exits(0), prints("NAME", theirs))},
-	{line: "list -jobs NAME", finish: steps(jobFinished("", 0), exits(0), prints("NAME"))},
+	{line: "list -jobs NAME", finish: steps(jobFinished(""), exits(0), prints("NAME"))},
 
 	{line: "get -json NAME", finish: steps(blocked, exits(0), printsJSON(object{Value: theirs}))},
 	{line: "get NAME", variant: "of a free lock", finish: exits(statusFree)},
@@ -69,9 +66,9 @@ var commands = []command{
 	{line: "release NAME", finish: steps(blocked, exits(statusUsage), heldBy("", theirs))},
 	{line: "release -force NAME", finish: evictsHolder},
 
-	{line: "check NAME", finish: steps(jobFinished("", 0), exits(0))},
-	{line: "check NAME", variant: "of an overdue job", finish: steps(jobFinished("", overdueTick), exits(statusCritical))},
-	{line: "check NAME/", finish: steps(jobFinished("/job", 0), exits(0))},
+	{line: "check NAME", finish: steps(jobFinished(""), exits(0))},
+	{line: "check -within 1ns NAME", variant: "of an overdue job", finish: steps(jobFinished(""), exits(statusCritical))},
+	{line: "check NAME/", finish: steps(jobFinished("/job"), exits(0))},
 }
 
 // offlineSubcommands never talk to etcd, so they need no row in commands.
@@ -218,9 +215,9 @@ func recordsTick(suffix string) step {
 	}
 }
 
-// jobFinished records a run of the job NAME+suffix, for the tick at offset from now.
-func jobFinished(suffix string, offset time.Duration) step {
-	return func(in *invocation) error { return in.finishJob(in.name+suffix, time.Now().Add(offset)) }
+// jobFinished records a successful run of the job NAME+suffix.
+func jobFinished(suffix string) step {
+	return func(in *invocation) error { return in.finishJob(in.name+suffix, time.Now()) }
 }
 
 // rivalHolds has the rival acquire NAME+suffix, and hold it until the situation is over.
