@@ -131,6 +131,6 @@ func (l *lockAll) forget() {
 // unlock releases the first n locks together.
 func (l *lockAll) unlock(n int) error {
 	errs := make([]error, n)
-	syncutil.For(n, n, func(i int) { errs[i] = l.reports[i].Unlock() })
+	syncutil.For(n, n, func(i int) { errs[i] = l.reports[i].unlockAfterCallback() })
 	return errors.Join(errs...)
 }

@@ -36,7 +36,7 @@ func (c Client) FollowShare(ctx context.Context, name string, fn func(workers ma
 
 func (c Client) followShare(outer context.Context, prefix string, fn func(workers map[int]string) error) error {
 	// FollowAll retries rejected requests, so check up front that the user may read the partitions.
-	if err := c.core.CheckReadable(outer, prefix); err != nil {
+	if _, err := c.core.Read(outer, prefix); err != nil {
 		return cmp.Or(outer.Err(), err)
 	}
 	ctx, end := context.WithCancelCause(outer)

@@ -42,7 +42,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 		if name = strings.TrimPrefix(name, root); queued {
 			queues[name] = append(queues[name], kv)
 		} else {
-			list = append(list, newHolder(name, kv))
+			list = append(list, NewHolder(name, kv))
 		}
 	}
 	for i := range list {
@@ -50,7 +50,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 		delete(queues, list[i].Name)
 	}
 	for name, queue := range queues { // of locks that are free, and of semaphores
-		list = append(list, newHolder(name, nil))
+		list = append(list, NewHolder(name, nil))
 		list[len(list)-1].addWaiters(queue)
 	}
 	slices.SortFunc(list, func(a, b Holder) int { // slot 2 comes before slot 10
@@ -59,8 +59,8 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 	return list
 }
 
-// newHolder returns the Holder for a lock's key, which is nil if the lock is free.
-func newHolder(name string, kv *mvccpb.KeyValue) Holder {
+// NewHolder returns the Holder for a lock's key, which is nil if the lock is free.
+func NewHolder(name string, kv *mvccpb.KeyValue) Holder {
 	h := Holder{Name: name}
 	if rwlock, ok := RWLockOf(name); ok {
 		h.RWLock = rwlock

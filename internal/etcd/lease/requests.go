@@ -3,6 +3,7 @@ package lease
 import (
 	"context"
 	"errors"
+	"math"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -11,26 +12,82 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 )
 
-// Grant returns the ID of a new lease that nobody renews. The low 16 bits of the ID are tag.
-func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint16) (id int64, err error) {
-	id, limit.HedgeLate = newID()&^0xffff|int64(tag), true
-	return id, request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
-		resp, err := conn.Lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: int64(ttl.Seconds())})
-		if err = rpctypes.Error(err); errors.Is(err, rpctypes.ErrLeaseExist) { // from an earlier attempt
-			err = nil
+// tagMask selects the bits of a lease ID that [Grant] sets to its tag.
+const tagMask = 1<<24 - 1
+
+// Grant returns the ID of a new lease that is not renewed automatically. The low 24 bits of the ID
+// are tag, and ttl is rounded up to seconds. If the outcome is unknown, Grant returns the ID along
+// with the error; if etcd certainly granted nothing, the ID is 0.
+func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint32) (id int64, err error) {
+	limit.HedgeLate = true
+	for {
+		req := &pb.LeaseGrantRequest{ID: newID()&^tagMask | int64(tag), TTL: int64(math.Ceil(ttl.Seconds()))}
+		r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
+			resp, err := conn.Lease.LeaseGrant(ctx, req)
+			return resp, rpctypes.Error(err)
+		})
+		switch exists := errors.Is(r.Err, rpctypes.ErrLeaseExist); {
+		case exists && r.Pending: // another attempt was granted
+			return req.ID, nil
+		case exists: // the ID belongs to someone else, so pick another
+		case r.Err != nil && !r.Pending:
+			return 0, r.Err
+		default:
+			return req.ID, r.Err
 		}
-		return resp, err
-	}).Err
+	}
 }
 
-// Revoke deletes a lease and all its keys. It is not an error if the lease doesn't exist.
-func Revoke(limit request.Limit, conn *request.Conn, id int64) error {
-	limit.HedgeLate = true
-	return request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseRevokeResponse, error) {
-		resp, err := conn.Lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id})
-		if err = rpctypes.Error(err); errors.Is(err, rpctypes.ErrLeaseNotFound) {
-			err = nil
+// Renew sends one keepalive for any lease, and returns how long after the call began the lease can
+// be trusted. It returns rpctypes.ErrLeaseNotFound if the lease has expired or was revoked.
+func Renew(limit request.Limit, conn *request.Conn, id int64) (time.Duration, error) {
+	limit.HedgeLate = true // etcd 3.5 counts a canceled keepalive as a failed RPC
+	r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {
+		resp, err := keepAlive(ctx, conn, &pb.LeaseKeepAliveRequest{ID: id})
+		if err == nil {
+			err = conn.Observe(resp.Header) // rejects the response of a deposed etcd leader
 		}
-		return resp, err
-	}).Err
+		return resp, rpctypes.Error(err)
+	})
+	switch {
+	case r.Err != nil:
+		return 0, r.Err
+	case r.Value.TTL <= 0:
+		return 0, rpctypes.ErrLeaseNotFound
+	}
+	ttl := time.Duration(r.Value.TTL) * time.Second
+	return ttl - margin(ttl), nil
+}
+
+// keepAlive sends a single keepalive. A unary call avoids the login that a stream may cost, but
+// etcd's grpc-proxy drops it without a response, so clients without a password use a stream.
+func keepAlive(ctx context.Context, conn *request.Conn, req *pb.LeaseKeepAliveRequest) (*pb.LeaseKeepAliveResponse, error) {
+	if conn.Etcd.Username != "" {
+		return conn.KeepAliveOnce(ctx, req)
+	}
+	st, err := conn.Renewals.Open(ctx, ctx, "")
+	if err != nil {
+		return nil, err
+	}
+	defer st.Cancel()
+	st.Client.Send(req) // Recv returns its error too
+	resp, err := st.Client.Recv()
+	if err == nil {
+		closeGracefully(st)
+	}
+	return resp, err
+}
+
+// Revoke deletes a lease and all its keys. It is not an error if the lease doesn't exist: existed
+// is then false, unless another attempt of the same call may have revoked it.
+func Revoke(limit request.Limit, conn *request.Conn, id int64) (existed bool, err error) {
+	limit.HedgeLate = true
+	r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseRevokeResponse, error) {
+		resp, err := conn.Lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id})
+		return resp, rpctypes.Error(err)
+	})
+	if errors.Is(r.Err, rpctypes.ErrLeaseNotFound) {
+		return r.Pending, nil
+	}
+	return r.Err == nil, r.Err
 }

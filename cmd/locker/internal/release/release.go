@@ -89,7 +89,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 		fmt.Fprintln(os.Stderr, "locker: the holder has gone on renewing its lease. If it is a `locker run`, its command may have processes that SIGKILL does not end, and that go on beside the next holder.")
 	}
 	if !full {
-		if err := c.Etcd.Revoke(limit(), own); err != nil { // deletes the keys
+		if _, err := c.Etcd.Revoke(limit(), own); err != nil { // deletes the keys
 			return c.Explain(err)
 		}
 	}

@@ -1,0 +1,106 @@
+package locker
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/holds"
+	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/internal/protocol"
+)
+
+// Detach turns a held lock into a detached lock, which is independent of this client and expires
+// after ttl. It returns the lock's new fencing token, with which any client can call
+// [Client.Extend] or [Client.Release]. Use it for a lock that must outlive a request or a process,
+// such as an edit lock or a maintenance window. The lock is never free in between, it keeps its
+// value, and waiters keep their places.
+//
+// Afterward the Report is done: Cause returns an error that matches [ErrReleased], and Unlock
+// returns [ErrNotHeld]. A callback of [Client.Do] or [Client.DoAll] may detach a lock that it gets
+// from [ReportFromContext]. That cancels the callback's context, but doesn't make the call fail.
+//
+// A detached lock has weaker guarantees than an ordinary one:
+//
+//   - There is no notice of loss. Count ttl from before the call, use the time that Extend returns,
+//     and protect your data with the fencing token.
+//   - Neither a crash nor [Client.Close] releases it.
+//   - It can last longer than ttl, which is rounded up to whole seconds and to etcd's minimum (2 s
+//     by default). Every etcd leader election restarts the TTL.
+//   - The token is not a secret. Tokens are easy to guess, and [Client.Holder] returns them.
+//
+// ttl must be positive and at most a year. Only plain locks can be detached, not semaphore slots,
+// partitions, read-write locks or the locks of jobs. If an argument is invalid or the lock is of
+// another kind, Detach returns an error and the lock stays held.
+//
+// After any other error, including a canceled context, the Report is done and the client releases
+// the lock in the background, even if etcd did detach it. If the process dies first, or etcd is
+// still unreachable when the client is closed, the lock may stay held until ttl expires.
+func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err error) {
+	h, c := r.holder()
+	if h == nil {
+		return 0, ErrNotHeld
+	}
+	name, _ := nameOf(h, c.prefix)
+	if err := checkDetach(ctx, h, ttl); err != nil {
+		return 0, wrap("detach lock", name, err)
+	}
+	began := time.Now()
+	token, err = c.core.Detach(ctx, h, ttl)
+	if !protocol.CanceledByDetach(ctx) {
+		err = Client{client: c}.withErrOf(ctx, began, err)
+	}
+	return token, wrap("detach lock", name, err)
+}
+
+func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
+	const plainOnly = "only plain locks can be detached, not "
+	switch {
+	case ctx == nil:
+		return errNilContext
+	case ttl <= 0:
+		return fmt.Errorf("TTL %v must be positive", ttl)
+	case ttl > maxTTL*time.Second:
+		return fmt.Errorf("TTL %v is longer than a year", ttl)
+	case keys.IsRW(h.Name):
+		return errors.New(plainOnly + "a read-write lock")
+	case keys.QueueOf(h.Name) != h.Name:
+		return errors.New(plainOnly + "a semaphore slot or a partition")
+	case h.Job:
+		return errors.New(plainOnly + "the lock of a job")
+	}
+	return nil
+}
+
+// Extend restarts the TTL of a lock that any client has detached with [Report.Detach]. The token
+// stays the same. The lock is certainly held until the returned local time, unless someone releases
+// it. That time leaves a safety margin of a tenth of the TTL, and at least 200 ms.
+//
+// Extend returns [ErrLost], and changes nothing, if the lock has expired, was released, has another
+// token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may or may not
+// have been extended, and it is safe to retry.
+func (c Client) Extend(ctx context.Context, name string, token int64) (until time.Time, err error) {
+	began := time.Now()
+	if err = c.checkRequest(ctx, name); err == nil {
+		until, err = c.core.Extend(ctx, c.prefix+name, token)
+		err = c.withErrOf(ctx, began, err)
+	}
+	return until, wrap("extend lock", name, err)
+}
+
+// Release releases a lock that any client has detached with [Report.Detach], and hands it to the
+// first waiter.
+//
+// Release returns [ErrLost], and changes nothing, if the lock has expired, was released, has
+// another token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may or
+// may not have been released. It is safe to retry, because a retry or a late request never affects
+// a later holder; the retry returns ErrLost if the first call did take effect.
+func (c Client) Release(ctx context.Context, name string, token int64) error {
+	began := time.Now()
+	err := c.checkRequest(ctx, name)
+	if err == nil {
+		err = c.withErrOf(ctx, began, c.core.Release(ctx, c.prefix+name, token))
+	}
+	return wrap("release lock", name, err)
+}

@@ -1,0 +1,235 @@
+package protocol
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/holds"
+	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A detached lock is an ordinary lock key under its own lease, which no client renews automatically
+// and whose ID is tagged; see [keys.DetachedTag]. That lease never holds another key, so a
+// keepalive or a revocation that reaches etcd late cannot affect a later holder.
+
+// Why a lock can't be extended or released with a token.
+var (
+	errGone       = fmt.Errorf("%w: it has expired or was released", holds.ErrLost)
+	errOtherToken = fmt.Errorf("%w: it now has another token", holds.ErrLost)
+	errAttached   = fmt.Errorf("%w: it is not detached, so only its holder can renew or release it", holds.ErrLost)
+)
+
+// Detach ends the hold of a plain lock, moves its key to a new lease, and returns the new token. If
+// it fails, the lock is released in the background.
+//
+// The hold ends before any request is sent, because from then on the client's own lease no longer
+// says how long the lock lasts. That cancels the contexts derived from the hold, so Detach ignores
+// a cancellation with the cause ErrDetached.
+func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (token int64, err error) {
+	if ctx.Err() != nil && !CanceledByDetach(ctx) && h.Held() {
+		c.UnlockLater(h)
+		return 0, context.Cause(ctx)
+	}
+	if err := notHeld(c.names.Detach(h)); err != nil {
+		return 0, err
+	}
+	g := h.Ended()
+	calling, leave := context.WithCancel(c.open)
+	defer leave()
+	type outcome struct {
+		token int64
+		err   error
+	}
+	// The channel is unbuffered so that the task knows whether the caller has received the token.
+	// The requests run in a task so that Close waits for the cleanup.
+	outcomes := make(chan outcome)
+	started := c.tasks.Go(func() {
+		lease, token, err := c.moveToNewLease(c.etcd.Within(calling), g, ttl)
+		select {
+		case outcomes <- outcome{token, err}:
+			if err == nil {
+				g.Yield(true)
+				return
+			}
+		case <-calling.Done():
+		}
+		c.undoDetach(g, lease)
+	})
+	if !started { // the client is closing, and the lock goes with its lease
+		g.Yield(false)
+	}
+	for canceled := ctx.Done(); ; canceled = nil {
+		select {
+		case o := <-outcomes:
+			return o.token, o.err
+		case <-calling.Done():
+			return 0, context.Cause(calling)
+		case <-canceled:
+			if !CanceledByDetach(ctx) {
+				return 0, context.Cause(ctx)
+			}
+		}
+	}
+}
+
+// CanceledByDetach reports whether ctx was canceled only because its lock was detached.
+func CanceledByDetach(ctx context.Context) bool {
+	return errors.Is(context.Cause(ctx), holds.ErrDetached)
+}
+
+// moveToNewLease grants the lease of a detached lock and attaches the key to it. After an error,
+// lease is nonzero if that lease may exist.
+func (c *Client) moveToNewLease(limit etcd.Limit, g holds.Grant, ttl time.Duration) (lease, token int64, err error) {
+	if lease, err = c.etcd.GrantUnrenewed(limit, ttl, keys.DetachedTag); err != nil {
+		return lease, 0, err
+	}
+	r := c.etcd.Commit(limit, &pb.TxnRequest{
+		Compare: keys.Written(g.Name, g.Token, int64(g.Lease.ID)),
+		Success: []*pb.RequestOp{keys.Put(g.Name, g.Value, lease)},
+		Failure: []*pb.RequestOp{keys.Get(g.Name)},
+	})
+	switch {
+	case errors.Is(r.Err, rpctypes.ErrLeaseNotFound):
+		return lease, 0, errGone
+	case r.Err != nil:
+		return lease, 0, r.Err
+	case r.Value.Succeeded:
+		return lease, r.Value.Header.Revision, nil
+	}
+	switch kv := keys.OrZero(keys.At(r.Value, 0)); {
+	case kv.Lease == lease: // an earlier attempt has moved the key
+		return lease, kv.ModRevision, nil
+	case c.Closed(): // Close may have revoked the client's lease
+		return lease, 0, holds.ErrClosed
+	case r.Pending: // an earlier attempt may have moved the key
+		return lease, 0, errGone
+	}
+	return lease, 0, fmt.Errorf("%w: %w", holds.ErrLost, errKeyChanged)
+}
+
+// undoDetach releases a lock after a failed Detach, whichever lease the key has. It releases the
+// attached lock first, because after that no late request can move the key.
+func (c *Client) undoDetach(g holds.Grant, lease int64) {
+	c.newRelease(c.etcd.Within(c.live), g, nil).finishLater()
+	for lease != 0 {
+		_, err := c.etcd.Revoke(c.etcd.Within(c.live), lease)
+		switch {
+		case err == nil:
+			return
+		case c.live.Err() != nil, !etcd.Classify(err).Transient:
+			c.log.Warn("locker: cannot undo a failed Detach; the lock may stay held until it expires", "key", g.Name, "cause", err)
+			return
+		}
+		syncutil.Sleep(c.live, etcd.MaxBackoff)
+	}
+}
+
+// Extend restarts the TTL of a detached lock, and returns a time until which the lock is held.
+func (c *Client) Extend(outer context.Context, name string, token int64) (until time.Time, err error) {
+	ctx, cancel := c.during(outer)
+	defer cancel()
+	limit, began := c.etcd.Within(ctx), time.Now()
+	lock, _, err := c.etcd.Read(limit, name)
+	if err != nil {
+		return time.Time{}, err
+	}
+	if err := checkDetached(lock, token); err != nil {
+		return time.Time{}, err
+	}
+	trusted, err := c.etcd.Renew(limit, lock.Lease)
+	switch {
+	case errors.Is(err, rpctypes.ErrLeaseNotFound):
+		return time.Time{}, errGone
+	case err != nil:
+		return time.Time{}, err
+	}
+	return began.Add(trusted), nil
+}
+
+// Release releases a detached lock. If a client is waiting, Release hands the lock to it first, so
+// that a try-lock cannot jump the queue. Otherwise, revoking the lease deletes the key.
+func (c *Client) Release(outer context.Context, name string, token int64) error {
+	ctx, cancel := c.during(outer)
+	defer cancel()
+	limit := c.etcd.Within(ctx)
+	lock, first, err := c.readWithFirstWaiter(limit, name)
+	if err != nil {
+		return err
+	}
+	if err := checkDetached(lock, token); err != nil {
+		return err
+	}
+	handedOff := false
+	if first != nil && keys.IsEntry(name, first) {
+		if handedOff, err = c.handOffDetached(limit, lock, first); err != nil {
+			return err
+		}
+	}
+	switch existed, err := c.etcd.Revoke(limit, lock.Lease); {
+	case handedOff: // the lease has no key, so it can be left to expire
+		return nil
+	case err == nil && !existed:
+		return errGone
+	default:
+		return err
+	}
+}
+
+// readWithFirstWaiter returns a lock's key and the first entry in its queue. Either may be nil.
+func (c *Client) readWithFirstWaiter(limit etcd.Limit, name string) (lock, first *mvccpb.KeyValue, err error) {
+	r := c.etcd.Commit(limit, &pb.TxnRequest{Success: []*pb.RequestOp{keys.Get(name), keys.EntryAfter(name, 0)}})
+	switch {
+	case errors.Is(r.Err, rpctypes.ErrPermissionDenied): // the user may only be permitted the lock itself
+		lock, _, err = c.etcd.Read(limit, name)
+		return lock, nil, err
+	case r.Err != nil:
+		return nil, nil, r.Err
+	}
+	return keys.At(r.Value, 0), keys.At(r.Value, 1), nil
+}
+
+// handOffDetached tries once to hand a detached lock to a waiter, and reports whether the lock is
+// released. If the waiter has left or etcd rejects the handoff, revoking the lease still works.
+func (c *Client) handOffDetached(limit etcd.Limit, lock, entry *mvccpb.KeyValue) (released bool, err error) {
+	name := string(lock.Key)
+	// The name isn't reserved, so a group commit could contain a second write to the same key.
+	r := c.etcd.CommitAlone(limit, &pb.TxnRequest{
+		Compare: append(keys.Written(name, lock.ModRevision, lock.Lease), keys.Unchanged(string(entry.Key), entry.ModRevision)),
+		Success: keys.Handoff(name, string(entry.Value), entry),
+		Failure: []*pb.RequestOp{keys.Get(name)},
+	})
+	switch {
+	case r.Err != nil && etcd.Classify(r.Err).Transient:
+		return false, r.Err
+	case r.Err != nil:
+		return false, nil
+	case r.Value.Succeeded:
+		return true, nil
+	}
+	lost := checkDetached(keys.At(r.Value, 0), lock.ModRevision)
+	if lost != nil && r.Pending { // an earlier attempt has probably handed the lock off
+		return true, nil
+	}
+	return false, lost
+}
+
+// checkDetached returns an error that wraps ErrLost unless lock is detached and has this token.
+func checkDetached(lock *mvccpb.KeyValue, token int64) error {
+	switch {
+	case lock == nil:
+		return errGone
+	case lock.ModRevision != token:
+		return errOtherToken
+	case !keys.IsDetached(lock.Lease):
+		return errAttached
+	}
+	return nil
+}
