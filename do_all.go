@@ -88,7 +88,7 @@ func (l *lockAll) Wait(i int) error {
 func (l *lockAll) Try(i int) bool {
 	ctx, cancel := l.limited().waiting(l.ctx)
 	defer cancel()
-	h, _ := l.client.core.Lock(ctx, l.client.prefix+l.names[i], l.value, nil, true) // Wait finds the error again
+	h, _, _ := l.client.core.Lock(ctx, l.client.prefix+l.names[i], l.value, nil, true) // Wait finds the error again
 	if h == nil {
 		return false
 	}

@@ -30,21 +30,21 @@ func (c Client) WaitAtMost(d time.Duration) Client {
 
 // acquire is what all calls have in common that acquire a lock, a slot or a readers/writer lock,
 // and do not wait for another holder. what says in errors what the call does. bad is the error of
-// its arguments.
-func (c Client) acquire(ctx context.Context, what, name, value string, bad error, lock func(context.Context) (*holds.Hold, error)) Report {
+// its arguments. If another holder is in the way, acquire also returns its value, where known.
+func (c Client) acquire(ctx context.Context, what, name, value string, bad error, lock func(context.Context) (*holds.Hold, string, error)) (r Report, holder string) {
 	began := time.Now()
 	if bad != nil {
-		return c.report(name, began, nil, wrap(what, name, bad))
+		return c.report(name, began, nil, wrap(what, name, bad)), ""
 	}
 	ctx, cancel := c.waiting(ctx)
 	defer cancel()
-	h, err := lock(ctx)
-	return c.report(name, began, h, wrap(what, name, c.withErrOf(ctx, began, explainSize(name, value, err))))
+	h, holder, err := lock(ctx)
+	return c.report(name, began, h, wrap(what, name, c.withErrOf(ctx, began, explainSize(name, value, err)))), holder
 }
 
 // await is what all calls have in common that wait for a lock, a slot or a readers/writer lock. try
 // is the same call without the wait, for WaitAtMost(0).
-func (c Client) await(ctx context.Context, what string, taken LockDenied, bad error, try func(context.Context) Report, wait func(context.Context) (*holds.Hold, holds.Obstacle, error)) Report {
+func (c Client) await(ctx context.Context, what string, taken LockDenied, bad error, try func(context.Context) (Report, string), wait func(context.Context) (*holds.Hold, holds.Obstacle, error)) Report {
 	began := time.Now()
 	if bad != nil {
 		return c.report(taken.name, began, nil, wrap(what, taken.name, bad))
@@ -52,8 +52,9 @@ func (c Client) await(ctx context.Context, what string, taken LockDenied, bad er
 	ctx, cancel := c.waiting(ctx)
 	defer cancel()
 	if c.maxWait < 0 {
-		r := try(ctx)
+		r, holder := try(ctx)
 		if r.Msg == Fail && r.Err == nil {
+			taken.holder = holder
 			r.Err = wrap("lock", taken.name, fmt.Errorf("%w: %w", taken, context.DeadlineExceeded))
 		}
 		return r

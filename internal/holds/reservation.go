@@ -43,13 +43,13 @@ func (t *Table) TryReserve(name string) (r Reservation, found State, other *Atte
 
 // An Attempt is a reservation that another goroutine has.
 type Attempt struct {
-	Done    chan struct{} // closed at its end
-	Refused bool          // valid then: etcd has answered that the lock is taken
+	Done     chan struct{} // closed at its end
+	Obstacle Obstacle      // valid then; Taken if etcd responded that the lock is already held
 }
 
-func (r *record) endAttempt(refused bool) {
+func (r *record) endAttempt(o Obstacle) {
 	if r.attempt != nil {
-		r.attempt.Refused = refused
+		r.attempt.Obstacle = o
 		close(r.attempt.Done)
 		r.attempt = nil
 	}
@@ -74,7 +74,7 @@ func (r Reservation) Report(o Obstacle) {
 	defer r.table.mu.Unlock()
 	rec := r.recordLocked()
 	if rec.obstacle = o; o.Taken {
-		rec.endAttempt(true)
+		rec.endAttempt(o)
 	}
 }
 
@@ -112,19 +112,22 @@ func (r Reservation) Fail(err error) {
 	}
 }
 
-// Yield ends the Reservation. refused reports whether etcd has answered that another client has the
-// lock.
-func (r Reservation) Yield(refused bool) {
+// Yield ends the Reservation.
+func (r Reservation) Yield() { r.YieldTo(Obstacle{}) }
+
+// YieldTo ends the Reservation, and tells the goroutines that are waiting for its outcome what kept
+// this client from the lock.
+func (r Reservation) YieldTo(o Obstacle) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
-	r.table.settleLocked(r.Name, Free, refused)
+	r.table.settleLocked(r.Name, Free, o)
 }
 
 // settleLocked ends a reservation or a hold.
-func (t *Table) settleLocked(name string, to State, refused bool) {
+func (t *Table) settleLocked(name string, to State, o Obstacle) {
 	r := t.records[name]
-	r.state, r.obstacle = to, Obstacle{Taken: refused}
-	r.endAttempt(refused)
+	r.state, r.obstacle = to, o
+	r.endAttempt(o)
 	if to == Free {
 		r.token = 0
 		r.use(nil)

@@ -56,7 +56,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 		select {
 		case outcomes <- outcome{token, err}:
 			if err == nil {
-				g.Yield(true)
+				g.YieldTo(holds.HeldBy(g.Value))
 				return
 			}
 		case <-calling.Done():
@@ -64,7 +64,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 		c.undoDetach(g, lease)
 	})
 	if !started { // the client is closing, and the lock goes with its lease
-		g.Yield(false)
+		g.Yield()
 	}
 	for canceled := ctx.Done(); ; canceled = nil {
 		select {
