@@ -91,3 +91,39 @@ func TestHolders_CtxEnds(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(began))
 	})
 }
+
+func TestHolder(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, other, ctx := server.NewClient(locker.WithPrefix("app/")), server.NewClient(locker.WithPrefix("app/")), t.Context()
+		_, err := c.Holder(ctx, "a")
+		require.IsType(t, locker.LockNotFound{}, err)
+
+		r := mustLock(t, other, "a", "holder")
+		mustLock(t, other, "a/b", "below")
+		must(t, other.Semaphore("s", 1).Lock(ctx, "slot"))
+		must(t, other.WriteLock("w").Lock(ctx, "writer"))
+		all, err := c.Holders(ctx, "")
+		require.NoError(t, err)
+		require.Len(t, all, 4)
+		require.Equal(t, r.Token, all[0].Token)
+		for _, want := range all {
+			requests := c.Stats().Requests
+			h, err := c.Holder(ctx, want.Name)
+			require.NoError(t, err)
+			require.Equal(t, want, h)
+			require.Equal(t, requests+1, c.Stats().Requests)
+		}
+
+		_, err = c.Holder(ctx, "")
+		require.ErrorIs(t, err, locker.ErrInvalidName)
+		_, err = locker.Client{}.Holder(ctx, "a")
+		require.ErrorIs(t, err, locker.ErrClosed)
+		server.Freeze()
+		began := time.Now()
+		short, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		_, err = c.Holder(short, "a")
+		require.ErrorIs(t, err, locker.ErrNoAnswer)
+		require.Equal(t, time.Second, time.Since(began))
+	})
+}

@@ -8,6 +8,7 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -15,6 +16,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -357,5 +359,147 @@ func TestReport_JSON(t *testing.T) {
 		server.Thaw()
 		c.Close()
 		requireErr(`"locker: client is closed"`)
+	})
+}
+
+// isClosed reports whether a channel is closed once all goroutines are blocked.
+func isClosed(c <-chan struct{}) bool {
+	synctest.Wait()
+	return syncutil.Closed(c)
+}
+
+// acquirers are the blocking ways to acquire something named "a".
+var acquirers = map[string]func(context.Context, locker.Client) locker.Report{
+	"lock": func(ctx context.Context, c locker.Client) locker.Report { return c.LockWait(ctx, "a", "v", nil) },
+	"slot": func(ctx context.Context, c locker.Client) locker.Report {
+		return c.Semaphore("a", 1).LockWait(ctx, "v")
+	},
+	"reader": func(ctx context.Context, c locker.Client) locker.Report { return c.ReadLock("a").LockWait(ctx, "v") },
+	"writer": func(ctx context.Context, c locker.Client) locker.Report { return c.WriteLock("a").LockWait(ctx, "v") },
+}
+
+func TestContended(t *testing.T) {
+	for _, pair := range [][2]string{{"lock", "lock"}, {"slot", "slot"}, {"reader", "writer"}, {"writer", "writer"}, {"writer", "reader"}} {
+		hold, wait := acquirers[pair[0]], acquirers[pair[1]]
+		for _, local := range []bool{false, true} {
+			for _, early := range []bool{false, true} {
+				t.Run(fmt.Sprintf("%s behind %s local=%t early=%t", pair[1], pair[0], local, early), func(t *testing.T) {
+					simulate(t, func(t *testing.T, server *lockertest.Server) {
+						c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
+						if local {
+							other = c
+						}
+						r := must(t, hold(ctx, c))
+						if !early {
+							contended := r.Contended()
+							require.Equal(t, locker.Fail, wait(ctx, other.WaitAtMost(0)).Msg)
+							time.Sleep(time.Minute)
+							require.False(t, isClosed(contended), "nobody is waiting")
+							require.Equal(t, contended, r.Contended())
+						}
+						waiter := start(func() locker.Report { return wait(ctx, other) })
+						require.True(t, isClosed(r.Contended()))
+						require.True(t, r.Held())
+						require.NoError(t, r.Unlock())
+
+						next := must(t, <-waiter)
+						require.False(t, isClosed(next.Contended()), "a holder is not its own waiter")
+						require.NoError(t, next.Unlock())
+						time.Sleep(time.Minute)
+						require.Zero(t, c.Stats().Watches+other.Stats().Watches)
+					})
+				})
+			}
+		}
+	}
+}
+
+// Callers that don't conflict with the holder are not waiters.
+func TestContended_NoConflict(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
+		reader, lock := must(t, c.ReadLock("a").Lock(ctx, "v")), mustLock(t, c, "a", "v")
+		slots := []locker.Report{must(t, c.Semaphore("a", 3).Lock(ctx, "v")), must(t, c.Semaphore("a", 3).Lock(ctx, "v"))}
+		signals := []<-chan struct{}{reader.Contended(), lock.Contended(), slots[0].Contended(), slots[1].Contended()}
+		for _, c := range []locker.Client{c, other} {
+			must(t, c.ReadLock("a").LockWait(ctx, "v"))
+			require.NoError(t, must(t, c.Semaphore("a", 3).LockWait(ctx, "v")).Unlock())
+		}
+		mustLock(t, other, "a/b", "v")
+		start(func() locker.Report { return c.LockWait(ctx, "a/b", "v", nil) })
+		_, err := server.Etcd().Put(ctx, "a/.waiting/0", "another program's key")
+		require.NoError(t, err)
+		for i, signal := range signals {
+			require.False(t, isClosed(signal), "signal %d", i)
+		}
+
+		start(func() locker.Report { return other.Semaphore("a", 1).LockWait(ctx, "v") })
+		require.True(t, isClosed(slots[0].Contended()))
+		require.False(t, isClosed(slots[1].Contended()), "the waiter can't use this slot")
+	})
+}
+
+// A key in the queue that is not a waiter's doesn't hide the real waiters.
+func TestContended_BehindForeignKey(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		r := mustLock(t, server.NewClient(), "a", "v")
+		start(func() locker.Report { return acquirers["lock"](t.Context(), server.NewClient()) })
+		_, err := server.Etcd().Put(t.Context(), "a/.waiting/0", "another program's key")
+		require.NoError(t, err)
+		require.True(t, isClosed(r.Contended()))
+	})
+}
+
+func TestContended_WithoutTheLock(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		watched, unwatched := mustLock(t, c, "a", "v"), mustLock(t, c, "b", "v")
+		require.Nil(t, c.Lock("a", "v", nil).Contended())
+		require.Nil(t, locker.Report{}.Contended())
+		require.Zero(t, c.Stats().Watches)
+		require.False(t, isClosed(watched.Contended()))
+		require.Equal(t, 1, c.Stats().Watches)
+
+		for name, r := range map[string]locker.Report{"a": watched, "b": unwatched} {
+			require.NoError(t, r.Unlock())
+			mustLock(t, c, name, "next")
+			start(func() locker.Report { return c.LockWait(t.Context(), name, "v", nil) })
+			require.False(t, isClosed(r.Contended()), "the waiter is not waiting for this holder")
+		}
+		require.Zero(t, c.Stats().Watches)
+	})
+}
+
+// The watch starts even if etcd is down for longer than the client's timeout at the time.
+func TestContended_DuringOutage(t *testing.T) {
+	for holder, waiter := range map[string]string{"lock": "lock", "reader": "writer"} {
+		t.Run(holder, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				other := server.NewClient()
+				r := must(t, acquirers[holder](t.Context(), server.NewClient(locker.WithTimeout(time.Second))))
+				server.Freeze()
+				contended := r.Contended()
+				time.Sleep(5 * time.Second)
+				require.False(t, isClosed(contended))
+				server.Thaw()
+				start(func() locker.Report { return acquirers[waiter](t.Context(), other) })
+				time.Sleep(time.Second)
+				require.True(t, isClosed(contended))
+			})
+		})
+	}
+}
+
+// Without permission for the queue, the client warns once and still notices its own waiters.
+func TestContended_WithoutPermission(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		p.addUser(t, "user", "a")
+		c := p.newClient(t)
+		contended := mustLock(t, c, "a", "v").Contended()
+		time.Sleep(time.Minute)
+		require.False(t, isClosed(contended))
+		require.Equal(t, 1, strings.Count(p.logged(), "cannot watch for waiters"), p.logged())
+		start(func() locker.Report { return acquirers["lock"](t.Context(), c) })
+		require.True(t, isClosed(contended))
 	})
 }

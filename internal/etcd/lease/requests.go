@@ -3,7 +3,6 @@ package lease
 import (
 	"context"
 	"errors"
-	"math"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -21,7 +20,7 @@ const tagMask = 1<<24 - 1
 func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint32) (id int64, err error) {
 	limit.HedgeLate = true
 	for {
-		req := &pb.LeaseGrantRequest{ID: newID()&^tagMask | int64(tag), TTL: int64(math.Ceil(ttl.Seconds()))}
+		req := &pb.LeaseGrantRequest{ID: newID()&^tagMask | int64(tag), TTL: int64((ttl + time.Second - 1) / time.Second)}
 		r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
 			resp, err := conn.Lease.LeaseGrant(ctx, req)
 			return resp, rpctypes.Error(err)

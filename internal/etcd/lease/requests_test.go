@@ -1,0 +1,58 @@
+package lease
+
+import (
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+// "Lease exists" is a success only if the call itself may have granted the lease.
+func TestGrant_Outcomes(t *testing.T) {
+	for what, test := range map[string]struct {
+		responses []error // nil grants the lease
+		err       error
+		hasID     bool
+	}{
+		"the ID is in use":       {[]error{rpctypes.ErrGRPCLeaseExist, nil}, nil, true},
+		"a response is lost":     {[]error{rpctypes.ErrGRPCTimeout, rpctypes.ErrGRPCLeaseExist}, nil, true},
+		"rejected":               {[]error{rpctypes.ErrGRPCPermissionDenied}, rpctypes.ErrPermissionDenied, false},
+		"rejected after a retry": {[]error{rpctypes.ErrGRPCTimeout, rpctypes.ErrGRPCPermissionDenied}, rpctypes.ErrPermissionDenied, true},
+	} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				conn := newConn(t)
+				etcd := &fakeEtcd{grant: func(_ context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
+					return granted(60), test.responses[attempt-1]
+				}}
+				conn.Use(nil, etcd, nil)
+				id, err := Grant(within(time.Second), conn, time.Minute, 0xabcdee)
+				require.ErrorIs(t, err, test.err)
+				require.EqualValues(t, len(test.responses), etcd.grants.Load())
+				require.Equal(t, test.hasID, id&tagMask == 0xabcdee)
+			})
+		})
+	}
+}
+
+// A deposed etcd leader confirms keepalives that the cluster never sees.
+func TestRenew_IgnoresDeposedLeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := newConn(t)
+		etcd := &fakeEtcd{renew: func(_ context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
+			if stream == 1 {
+				return renewed(60, 1), nil
+			}
+			return renewed(0, 2), nil
+		}}
+		conn.Use(nil, etcd, nil)
+		require.NoError(t, conn.Observe(&pb.ResponseHeader{RaftTerm: 2}))
+		_, err := Renew(within(time.Second), conn, 2)
+		require.ErrorIs(t, err, rpctypes.ErrLeaseNotFound)
+		require.EqualValues(t, 2, etcd.closed.Load(), "etcd 3.5 counts a canceled stream as a failure")
+	})
+}
