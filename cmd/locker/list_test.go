@@ -3,11 +3,15 @@ package main
 import (
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/lockertest"
 )
 
 // The table shows who works under a lock, whatever the keys of a readers/writer lock are at that
@@ -51,4 +55,38 @@ func TestListTable(t *testing.T) {
 			require.Equal(t, test.want, strings.Join(lines[1:], "|"))
 		})
 	}
+}
+
+// Long after its lease was last renewed, a detached lock is listed with its expiry, not as silent.
+// The JSON of other locks has no new fields and costs no requests.
+func TestList_Detached(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		holder := server.NewClient()
+		require.NoError(t, holder.Lock("a", "web", nil).Err)
+		_, err := holder.Lock("b", "alice", nil).Detach(t.Context(), 5*time.Minute)
+		require.NoError(t, err)
+		time.Sleep(200*time.Second + time.Second/2)
+		c := new(connect.Settings).NewConn(server.NewClient())
+		k, err := state.Read(t.Context(), c, state.Selection{})
+		require.NoError(t, err)
+		held := k.Holders()
+		expect := func(text, json string) {
+			t.Helper()
+			var out strings.Builder
+			require.NoError(t, listClients(&out, held, nil))
+			require.Equal(t, "a  held by web\nb  held by alice"+text+"\n", out.String())
+			out.Reset()
+			require.NoError(t, listJSON(&out, held, nil))
+			require.Regexp(t, `^{"name":"a".*"mode":""}\n{"name":"b".*"mode":""`+json+`}\n$`, out.String())
+		}
+
+		before := c.Etcd.Stats().Requests
+		readLifetimes(t.Context(), c, held[:1], state.Holder.IsDetached)
+		require.Equal(t, before, c.Etcd.Stats().Requests)
+		expect(", detached", `,"detached":true`)
+
+		readLifetimes(t.Context(), c, held, state.Holder.IsDetached)
+		expect(", detached, expires in 1m39s", `,"detached":true,"expires_in":99`)
+	})
 }

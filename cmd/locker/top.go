@@ -16,11 +16,12 @@ PREFIX matches any text, as in locker list. Locks with the most waiters come fir
 the longest, then idle jobs.
 
   HOLDER    who holds the lock, or who last ran an idle job. "no lease" marks a key that blocks
-            the lock until someone deletes it.
+            the lock until someone deletes it. "detached" marks a lock that no client keeps alive.
   HELD      for how long. >5m means at least 5m: top did not see the acquisition.
   WAITING   the number of waiters, then the first one and how long it has waited.
   RENEWED   when the holder last renewed its lease. A "silent" holder has crashed, is paused or
             cannot reach etcd. "unknown" means that an etcd leader election reset the lease.
+            For a detached lock, when it expires unless someone extends it.
   LAST RUN  when the job last succeeded, or its last tick if that time was not recorded. If its
             last run failed, how long it has been failing.
 

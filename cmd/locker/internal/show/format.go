@@ -18,6 +18,21 @@ func Duration(d time.Duration) string {
 	return fmt.Sprintf("%dd", d/(24*time.Hour))
 }
 
+// Remaining formats the time until an expiry, such as 1h59m or 364d, in at most six characters.
+// Unlike [Duration], it keeps a second unit, so that a fresh 2-hour lease doesn't appear as 1h.
+func Remaining(d time.Duration) string {
+	const day = 24 * time.Hour
+	switch {
+	case d < time.Minute || d >= 100*day:
+		return Duration(d)
+	case d < time.Hour:
+		return fmt.Sprintf("%dm%02ds", d/time.Minute, d%time.Minute/time.Second)
+	case d < day:
+		return fmt.Sprintf("%dh%02dm", d/time.Hour, d%time.Hour/time.Minute)
+	}
+	return fmt.Sprintf("%dd%02dh", d/day, d%day/time.Hour)
+}
+
 // Lease returns a lease as etcdctl writes it, and 0 for none.
 func Lease(lease int64) string {
 	if lease == 0 {

@@ -123,6 +123,24 @@ func sides(name string, all []keys.Holder) (list []Holder) {
 // acquire it.
 func (h Holder) IsPlain() bool { return h.Token != 0 && h.Lease == 0 }
 
+// IsDetached reports whether the lock is detached: no client renews it or watches it, and its value
+// only names the client that acquired it.
+func (h Holder) IsDetached() bool { return keys.IsDetached(h.Lease) }
+
+// LeaseNote returns text to append to the holder's name, such as ", silent 12s" or ", detached,
+// expires in 4m10s". It is empty for a healthy attached holder.
+func (h Holder) LeaseNote() string {
+	switch {
+	case h.Lifetime.Detached:
+		return ", detached, " + h.Lifetime.String()
+	case h.IsDetached(): // the lease was not read
+		return ", detached"
+	case h.Lifetime.Silent():
+		return ", " + h.Lifetime.String()
+	}
+	return ""
+}
+
 // Join returns a comma-separated list of the holders' texts.
 func Join(holders []Holder, text func(Holder) string) string {
 	var all []string

@@ -8,6 +8,7 @@ import (
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
@@ -18,14 +19,24 @@ type Lifetime struct {
 	Age     time.Duration // a lower bound for the time since the last keepalive
 	Reset   bool          // an election reset the lease, and no keepalive has been seen since
 	Renewed bool          // the Tracker has seen a keepalive since the last election
+
+	Detached bool // the lease belongs to a detached lock, so no keepalives are expected
 }
 
 // Silent reports whether the holder is overdue. It sends a keepalive every third of the TTL, unless
-// it has crashed, is paused, or cannot reach etcd.
-func (l Lifetime) Silent() bool { return l.Age > l.Granted/2 }
+// it has crashed, is paused, or cannot reach etcd. A detached lock is never silent.
+func (l Lifetime) Silent() bool { return !l.Detached && l.Age > l.Granted/2 }
+
+// ExpiresIn returns the time until the lease expires unless it is renewed. It is capped at the TTL,
+// because an etcd leader that is still taking over reports centuries.
+func (l Lifetime) ExpiresIn() time.Duration { return min(l.Left, l.Granted) }
 
 func (l Lifetime) String() string {
 	switch {
+	case l.Detached && l.Granted == 0:
+		return "expired"
+	case l.Detached:
+		return "expires in " + show.Remaining(l.ExpiresIn())
 	case l.Silent():
 		return "silent " + show.Duration(l.Age)
 	case l.Reset:
@@ -89,8 +100,9 @@ func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids
 	for i, id := range ids {
 		leases[id] = t.leases[id]
 		if samples[i].err == nil {
-			leases[id] = leases[id].next(samples[i], term, t.elected)
-			lifetimes[id] = leases[id].Lifetime
+			h := leases[id].next(samples[i], term, t.elected)
+			h.Detached = keys.IsDetached(id)
+			leases[id], lifetimes[id] = h, h.Lifetime
 		}
 	}
 	t.leases = leases
@@ -122,6 +134,19 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 		n.Age = h.Age + n.read.Sub(h.read)
 	}
 	return n
+}
+
+// WithExpiry returns h with its Lifetime filled in if the lock is detached and etcd responds in
+// time. It sends no request for any other lock.
+func WithExpiry(ctx context.Context, client *etcd.Client, h Holder) Holder {
+	if !h.IsDetached() {
+		return h
+	}
+	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leasesWithin)}
+	if granted, left, err := client.TimeToLive(limit, h.Lease); err == nil {
+		h.Lifetime = Lifetime{Granted: granted, Left: left, Detached: true}
+	}
+	return h
 }
 
 // LeasesOf returns the distinct leases of holders.

@@ -10,6 +10,7 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 	"github.com/PumpkinSeed/locker/internal/simnet"
 )
@@ -90,5 +91,44 @@ func TestTracker_Silence(t *testing.T) {
 		_, err := new(Tracker).Read(t.Context(), clients[0], "key", make([]int64, 3*leasesAtOnce))
 		require.ErrorIs(t, err, etcd.ErrNoAnswer)
 		require.Equal(t, leasesWithin+clients[0].Timeout, time.Since(began))
+	})
+}
+
+// A detached lock counts down without ever becoming silent, and an election restarts the countdown.
+func TestTracker_Detached(t *testing.T) {
+	simnet.Run(t, func(t *testing.T) {
+		cluster, clients, _ := newClients(t)
+		id, err := clients[1].GrantUnrenewed(clients[1].Within(t.Context()), ttl, keys.DetachedTag)
+		require.NoError(t, err)
+		var tracker Tracker
+		after := func(d time.Duration) string {
+			time.Sleep(d)
+			lifetimes, err := tracker.Read(t.Context(), clients[0], "key", []int64{id})
+			require.NoError(t, err)
+			require.False(t, lifetimes[id].Silent())
+			return lifetimes[id].String()
+		}
+		require.Equal(t, "expires in 9s", after(50*time.Second))
+		cluster.ElectLeader()
+		require.Regexp(t, `^expires in 5\ds$`, after(5*time.Second))
+		require.Equal(t, "expired", after(2*ttl))
+	})
+	takingOver := Lifetime{Granted: ttl, Left: 200 * 365 * 24 * time.Hour, Detached: true}
+	require.Equal(t, "expires in 1m00s", takingOver.String())
+}
+
+// WithExpiry sends no request for an attached lock, and gives up quickly if etcd is unresponsive.
+func TestWithExpiry_Outage(t *testing.T) {
+	simnet.Run(t, func(t *testing.T) {
+		_, clients, links := newClients(t)
+		links[0].Freeze(time.Minute)
+		began := time.Now()
+		note := func(lease int64) string {
+			return WithExpiry(t.Context(), clients[0], Holder{Holder: keys.Holder{Lease: lease}}).LeaseNote()
+		}
+		require.Empty(t, note(1))
+		require.Zero(t, time.Since(began))
+		require.Equal(t, ", detached", note(keys.DetachedTag))
+		require.Equal(t, leasesWithin, time.Since(began))
 	})
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 type lifetimes = map[int64]state.Lifetime
@@ -74,6 +75,8 @@ func (r *row) holderCell(silent *client, expanded bool) cell {
 		return cell{}
 	case r.kind == blocked:
 		return cell{head: "no lease: ", text: show.Text(named.value)}
+	case n == 1 && keys.IsDetached(named.lease):
+		return cell{head: "detached: ", text: show.Text(named.value)}
 	case r.kind == semaphore:
 		count = plural(n, "slot")
 	case n == 1:
@@ -99,7 +102,8 @@ func (r *row) onlyReaders() bool {
 }
 
 // renewal describes the least healthy lease among clients, and returns its client if that client is
-// silent. Unless one is silent, the text is empty until all the leases have been read.
+// silent. Unless one is silent, the text is empty until all the leases have been read. For a
+// detached lock, it says when the lock expires.
 func renewal(clients []client, leases lifetimes) (text string, silent *client) {
 	var worst state.Lifetime
 	var unread, reset, expired bool

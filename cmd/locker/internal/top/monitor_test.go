@@ -154,3 +154,16 @@ func TestLeaseTable_TakesTurns(t *testing.T) {
 	all, _, _ := table.load()
 	require.Len(t, all, len(ids))
 }
+
+func TestMonitor_Detached(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		r, c := newRig(t, server, ""), server.NewClient()
+		token, err := c.Lock("doc", "alice", nil).Detach(t.Context(), time.Minute)
+		require.NoError(t, err)
+		require.Regexp(t, `\ndoc\|detached: alice\|>?\d+s\|expires in 1\ds$`, r.after(45*time.Second))
+		_, err = c.Extend(t.Context(), "doc", token)
+		require.NoError(t, err)
+		require.Regexp(t, `\|expires in 5\ds$`, r.after(4*time.Second))
+	})
+}

@@ -148,6 +148,25 @@ func TestView_Rows(t *testing.T) {
 	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|silent 8s", screen(t, v, 80, 11, 3*time.Minute)[3], "no room for the slots")
 }
 
+// The longest expiry fits in 80 columns along with every other column.
+func TestView_Detached(t *testing.T) {
+	const year, day, unread = 1<<24 | keys.DetachedTag, 2<<24 | keys.DetachedTag, 3<<24 | keys.DetachedTag
+	v := viewOf(mirrorOf(
+		kv("maintenance/eu-west/db", "ops-1.fra.example.com:4711", 2, year),
+		kv("maintenance/eu-west/db/.waiting/e", "db-2.fra.example.com:815", 3, 0xe),
+		kv("maintenance/eu-west/db/.once", "2026-05-01T00:00:00Z", 1, 0),
+		kv("doc", "alice", 4, day), kv("new", "bob", 5, unread),
+	))
+	v.lifetimes = lifetimes{
+		year: {Granted: 365 * 24 * time.Hour, Left: 365 * 24 * time.Hour, Detached: true},
+		day:  {Granted: 72 * time.Hour, Left: 23 * time.Hour, Age: 49 * time.Hour, Detached: true},
+	}
+	lines := screen(t, v, 80, 24, 3*time.Minute)
+	require.Regexp(t, `^main\S+db\|detached: \S+\|>3m\|1: \S+ >3m\|expires in 365d\|tick 2h ago$`, lines[2])
+	require.Regexp(t, `^doc\|detached: \S+\|>3m\|expires in 23h00m$`, lines[3])
+	require.Equal(t, "new|detached: bob|>3m", lines[4])
+}
+
 // A writer waits from when it joins the queue, and holds the lock from when the last reader leaves.
 func TestView_WriterAges(t *testing.T) {
 	for _, deleteFirst := range []bool{true, false} {
