@@ -16,6 +16,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
@@ -128,6 +129,16 @@ func NewHolderError(h state.Holder) error {
 
 // Delete deletes a key without a lease, unless it has changed since it was read.
 func Delete(c *connect.Conn, h state.Holder) error { return change(c, h, keys.Delete(h.Name)) }
+
+// Detached releases a detached lock and hands it to the first waiter, unless its token has changed
+// since it was read. Unlike [TakeAway], it doesn't wait, because no client would notice the loss.
+func Detached(c *connect.Conn, h state.Holder) error {
+	err := c.Locks.Release(context.Background(), h.Name, h.Token)
+	if errors.Is(err, locker.ErrLost) {
+		return NewHolderError(h)
+	}
+	return c.Explain(err)
+}
 
 // change overwrites or deletes the key of a lock, unless its holder has changed.
 func change(c *connect.Conn, h state.Holder, op *pb.RequestOp) error {

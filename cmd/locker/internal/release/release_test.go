@@ -1,0 +1,66 @@
+package release
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/lockertest"
+)
+
+// detach detaches the lock "doc" for an hour, and returns the lock as an operator reads it.
+func detach(t *testing.T, server *lockertest.Server, operator *connect.Conn) state.Holder {
+	t.Helper()
+	_, err := server.NewClient().Lock("doc", "alice", nil).Detach(t.Context(), time.Hour)
+	require.NoError(t, err)
+	h, err := state.Lock(t.Context(), operator, "doc")
+	require.NoError(t, err)
+	return h
+}
+
+// A lock that changed hands after it was read is left alone, even if it is detached again.
+func TestDetached_NewHolder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		c := new(connect.Settings).NewConn(server.NewClient())
+		old := detach(t, server, c)
+		require.NoError(t, Detached(c, old))
+		next := detach(t, server, c)
+		err := Detached(c, old)
+		require.Equal(t, exit.Denied, exit.StatusOf(err))
+		require.EqualError(t, err, "doc has another holder now, and was not touched")
+		_, err = c.Locks.Extend(t.Context(), "doc", next.Token)
+		require.NoError(t, err)
+
+		server.Freeze()
+		require.Equal(t, exit.Unreachable, exit.StatusOf(Detached(c, next)), "an outage is not a new holder")
+		server.Thaw()
+	})
+}
+
+// The lock is released while etcd is out of space, although etcd rejects the handoff to its waiter.
+func TestDetached_NoSpace(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		c := new(connect.Settings).NewConn(server.NewClient())
+		h, waiter := detach(t, server, c), server.NewClient()
+		go waiter.LockWait(t.Context(), "doc", "bob", nil)
+		synctest.Wait()
+		queued, err := state.Lock(t.Context(), c, "doc")
+		require.NoError(t, err)
+		require.Len(t, queued.Waiters, 1)
+		maintenance := pb.NewMaintenanceClient(server.Etcd().ActiveConnection())
+		_, err = maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE})
+		require.NoError(t, err)
+		require.NoError(t, Detached(c, h))
+		_, err = c.Locks.Extend(t.Context(), "doc", h.Token)
+		require.ErrorIs(t, err, locker.ErrLost)
+	})
+}
