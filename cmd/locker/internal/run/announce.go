@@ -98,30 +98,32 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 			case <-ctx.Done():
 				return
 			}
-			text := "" // nothing is known
+			var h state.Holder
+			var holder, rest string // empty if nothing is known
 			holders, waiters, err := state.HoldersOf(ctx, c, queue)
 			if err == nil && len(holders) > 0 && len(waiters) > 0 {
-				h := holders[0]
+				h = holders[0]
 				if token != 0 && token != h.Token && h.Mode != state.Reading { // the next reader has begun long ago
 					since = time.Now().Format(" since 15:04")
 				}
 				token = h.Token
 				if slots == 0 {
-					text = ", held by " + h.String() + since
+					holder = ", held by " + h.String() + since
 				}
 				if len(holders) > 1 && slots == 0 {
-					text += " and other readers"
+					holder += " and other readers"
 				}
-				text += "; " + place(c, waiters)
+				rest = "; " + place(c, waiters)
 			}
-			switch {
-			case time.Since(said) >= repeatInterval:
-				a.say("waiting for " + what + " for " + a.waited() + text)
-			case text != "" && text != last:
-				a.say("waiting for " + what + text)
-			default:
+			// The expiry of a detached lock changes every second, so it is not part of the
+			// comparison and is read only for a line that will be printed.
+			text, waited := holder+h.LeaseNote()+rest, ""
+			if time.Since(said) >= repeatInterval {
+				waited = " for " + a.waited()
+			} else if text == "" || text == last {
 				continue
 			}
+			a.say("waiting for " + what + waited + holder + state.WithExpiry(ctx, c.Etcd, h).LeaseNote() + rest)
 			last, said, a.waiting = text, time.Now(), what
 		}
 	})

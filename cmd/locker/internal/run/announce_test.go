@@ -17,11 +17,7 @@ import (
 // A long wait writes a line every five minutes, even if nothing changes, and says at its end how
 // long it has lasted. CI services end a job that is silent for ten minutes.
 func TestAnnouncer(t *testing.T) {
-	output, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
-	require.NoError(t, err)
-	defer output.Close()
-	defer func(stderr *os.File) { os.Stderr = stderr }(os.Stderr)
-	os.Stderr = output
+	stderr := captureStderr(t)
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		server.NewClient().Lock("job", "first", nil)
@@ -40,11 +36,45 @@ func TestAnnouncer(t *testing.T) {
 		say.acquired()
 		synctest.Wait()
 	})
-	text, err := os.ReadFile(output.Name())
-	require.NoError(t, err)
 	require.Regexp(t, `^locker: waiting for job, held by first; this run is next
 locker: waiting for job for 5m1s, held by first; this run is next
 locker: waiting for job for 11m\d+s
 locker: acquired job after 12m\d+s
-$`, string(text))
+$`, stderr())
+}
+
+// A run that waits for a detached lock says when the lock expires, but the countdown alone doesn't
+// cause a new line.
+func TestAnnouncer_Detached(t *testing.T) {
+	stderr := captureStderr(t)
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		_, err := server.NewClient().Lock("job", "first", nil).Detach(t.Context(), 7*time.Minute)
+		require.NoError(t, err)
+		waiter, say := new(connect.Settings).NewConn(server.NewClient()), announcer{}
+		stop := say.follow(t.Context(), waiter, "job", "job", 0)
+		require.NoError(t, waiter.Locks.LockWait(t.Context(), "job", "second", nil).Err)
+		stop()
+		synctest.Wait()
+	})
+	require.Regexp(t, `^locker: waiting for job, held by first, detached, expires in 6m5\ds; this run is next
+locker: waiting for job for 5m1s, held by first, detached, expires in 1m5\ds; this run is next
+$`, stderr())
+}
+
+// captureStderr redirects standard error until the test ends, and returns a function that reads it.
+func captureStderr(t *testing.T) (read func() string) {
+	output, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
+	require.NoError(t, err)
+	stderr := os.Stderr
+	os.Stderr = output
+	t.Cleanup(func() {
+		os.Stderr = stderr
+		output.Close()
+	})
+	return func() string {
+		text, err := os.ReadFile(output.Name())
+		require.NoError(t, err)
+		return string(text)
+	}
 }

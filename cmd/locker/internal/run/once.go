@@ -68,7 +68,8 @@ func (o *Options) laterThan(last time.Time) string {
 	return ", which is later than " + job.ShowTick(o.tick)
 }
 
-// overdue says that a job whose lock is taken may hang: no run has finished in the interval before.
+// overdue describes the job's last success if no run finished in the previous interval, and returns
+// "" otherwise.
 func (h *held) overdue(ctx context.Context, o Options) string {
 	if o.every <= cli.Duration(time.Hour) || errors.Is(ctx.Err(), context.Canceled) { // a short job is often late, and a signal has ended the wait
 		return ""
@@ -78,7 +79,7 @@ func (h *held) overdue(ctx context.Context, o Options) string {
 	if err != nil || !last.HasSucceeded() || job.IsNumber(last.Tick) || !last.Tick.Before(before) {
 		return ""
 	}
-	return fmt.Sprintf(", and may hang: the last finished run was %s", last.LastSuccess())
+	return last.LastSuccess()
 }
 
 // finish records a successful run. It retries for as long as the lock is held, because otherwise

@@ -134,9 +134,10 @@ func (t *taking) Wait(i int) error {
 	case t.lost.Err() != nil:
 		return context.Cause(t.lost)
 	case errors.As(r.Err, &denied) && t.o.try:
-		return t.denied(t.ctx, t.o, t.holderText(t.ctx, name, queue, t.o))
+		text, detached := t.holderText(t.ctx, name, queue, t.o)
+		return t.denied(t.ctx, t.o, text, detached)
 	case errors.As(r.Err, &denied) && t.ctx.Err() != nil: // otherwise etcd does not answer any more
-		return t.denied(t.ctx, t.o, strings.TrimPrefix(denied.Error(), "locker: "))
+		return t.denied(t.ctx, t.o, strings.TrimPrefix(denied.Error(), "locker: "), false)
 	case r.Msg != locker.Success:
 		return t.Explain(r.Err)
 	}
@@ -184,13 +185,20 @@ func (t *taking) keep(n int) {
 	}
 }
 
-// denied is the failure of a run whose lock another client holds. Even with -busy-status it has a
-// text if that client may hang, because it keeps all hosts from the job.
-func (h *held) denied(ctx context.Context, o Options, text string) error {
-	if hangs := h.overdue(ctx, o); hangs != "" {
-		return exit.Failure{Status: o.busy, Text: text + hangs}
+// denied returns the error of a run whose lock is already held. If the job is overdue, the error
+// has a message even with -busy-status, because the holder keeps all hosts from running the job.
+// detached reports whether the lock is known to be detached, and so has no process that could hang.
+func (h *held) denied(ctx context.Context, o Options, text string, detached bool) error {
+	last := h.overdue(ctx, o)
+	switch {
+	case last == "":
+		return o.denied(text)
+	case detached:
+		text += ", and the job is overdue"
+	default:
+		text += ", and may hang"
 	}
-	return o.denied(text)
+	return exit.Failure{Status: o.busy, Text: text + ": the last finished run was " + last}
 }
 
 // otherKind returns a client that holds the lock of a name while this run is a reader or a writer
@@ -229,24 +237,27 @@ func (h *held) locking(name string, o Options) (lock func(ctx context.Context, v
 	return func(ctx context.Context, value string) locker.Report { return locks.LockWait(ctx, name, value, nil) }, name
 }
 
-// holderText says who holds a lock that was not free, or that no slot was free.
-func (h *held) holderText(ctx context.Context, name, queue string, o Options) string {
+// holderText says who holds a lock that was not free, or that no slot was free. It also reports
+// whether the lock is detached.
+func (h *held) holderText(ctx context.Context, name, queue string, o Options) (text string, detached bool) {
 	if o.slots > 0 {
-		return fmt.Sprintf("none of the %d slots of %s is available", o.slots, show.Text(name))
+		return fmt.Sprintf("none of the %d slots of %s is available", o.slots, show.Text(name)), false
 	}
 	if queue == name {
-		if value, err := h.Locks.Get(name); err == nil { // a user may have permission for the key, and not for its queue
-			return fmt.Sprintf("%s is held by %s", show.Text(name), show.Text(value))
+		// A user may have permission for the key, but not for its queue.
+		if lock, err := h.Locks.Holder(context.Background(), name); err == nil {
+			holder := state.WithExpiry(ctx, h.Etcd, state.Holder{Holder: keys.Holder{Value: lock.Value, Lease: int64(lock.Lease)}})
+			return fmt.Sprintf("%s is held by %s%s", show.Text(name), holder, holder.LeaseNote()), holder.IsDetached()
 		}
 	}
 	holders, _, _ := state.HoldersOf(ctx, h.Conn, queue)
 	switch {
 	case len(holders) == 0:
-		return fmt.Sprintf("%s is held by another client", show.Text(name))
+		return fmt.Sprintf("%s is held by another client", show.Text(name)), false
 	case o.shared && holders[0].Mode == state.Reading:
-		return fmt.Sprintf("%s is held by %s, and a writer waits for it", show.Text(name), holders[0])
+		return fmt.Sprintf("%s is held by %s, and a writer waits for it", show.Text(name), holders[0]), false
 	}
-	return fmt.Sprintf("%s is held by %s", show.Text(name), holders[0])
+	return fmt.Sprintf("%s is held by %s", show.Text(name), holders[0]), false
 }
 
 // heldByCallers reports whether this run would wait for a `locker run` that has started it. These

@@ -1,6 +1,7 @@
 package run
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -8,7 +9,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -25,6 +29,29 @@ func TestTaking_Silence(t *testing.T) {
 		require.Zero(t, time.Since(began))
 		server.Thaw()
 		require.NoError(t, server.NewClient().LockWait(t.Context(), "a", "next", nil).Err)
+	})
+}
+
+// With -try, a run says when a detached lock expires. If the job is overdue, it doesn't blame a
+// hung holder.
+func TestTaking_Detached(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		_, err := server.NewClient().Lock("job", "ops", nil).Detach(t.Context(), 90*time.Second)
+		require.NoError(t, err)
+		run := taking{
+			held: &held{Conn: new(connect.Settings).NewConn(server.NewClient()), lost: context.Background()},
+			ctx:  t.Context(), say: &announcer{silent: true}, names: []string{"job"},
+			o: Options{value: "cron", try: true, busy: exit.Denied, names: []string{"job"}},
+		}
+		err = run.Wait(0)
+		require.Equal(t, exit.Denied, exit.StatusOf(err))
+		require.Regexp(t, `^job is held by ops, detached, expires in 1m\d\ds$`, err.Error())
+
+		_, err = server.Etcd().Put(t.Context(), keys.Tick("job"), "1999-01-01T00:00:00Z")
+		require.NoError(t, err)
+		run.o.every, run.o.tick = cli.Duration(24*time.Hour), time.Now()
+		require.Regexp(t, `expires in \w+, and the job is overdue: the last finished run was for `, run.Wait(0).Error())
 	})
 }
 
