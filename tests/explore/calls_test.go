@@ -47,14 +47,15 @@ func (c call) reads() bool { return strings.HasSuffix(c.name, "Read") }
 
 // A call uses the lock in one of the ways that there are.
 type call struct {
-	name   string
-	family family
-	waits  bool          // for other holders
-	lasts  bool          // ends only with its ctx
-	pauses bool          // reads now and then whether the lock is free, instead of waiting in the queue
-	stores bool          // sends a request before the release, which stores that a job is done
-	leaves bool          // returns before the client has released the lock
-	use    func(u *user) // acquires the lock, keeps it until it is the turn of the user, and releases it
+	name    string
+	family  family
+	waits   bool          // for other holders
+	lasts   bool          // ends only with its ctx
+	pauses  bool          // reads now and then whether the lock is free, instead of waiting in the queue
+	stores  bool          // sends a request before the release, which stores that a job is done
+	leaves  bool          // returns before the client has released the lock
+	expires bool          // leaves the lock to expire, which takes a TTL
+	use     func(u *user) // acquires the lock, keeps it until it is the turn of the user, and releases it
 }
 
 var calls = []call{
@@ -84,14 +85,20 @@ var calls = []call{
 		u.returned(ran, err)
 	}},
 	{name: "Schedule", waits: true, lasts: true, pauses: true, stores: true, use: schedule},
+	{name: "Detach", waits: true, leaves: true, use: detachAndRelease},
+	{name: "Expire", leaves: true, expires: true, use: detachOrTamper},
+	{name: "Yield", waits: true, use: yielding(func(u *user) locker.Report { return u.client.LockWait(u.ctx, lock, u.name, nil) })},
 
 	{name: "TryRead", family: readersAndWriters, use: reported(func(u *user) locker.Report { return u.client.ReadLock(lock).Lock(u.ctx, u.name) })},
 	{name: "Read", family: readersAndWriters, waits: true, use: reported(func(u *user) locker.Report { return u.client.ReadLock(lock).LockWait(u.ctx, u.name) })},
 	{name: "TryWrite", family: readersAndWriters, use: reported(func(u *user) locker.Report { return u.client.WriteLock(lock).Lock(u.ctx, u.name) })},
 	{name: "Write", family: readersAndWriters, waits: true, use: reported(func(u *user) locker.Report { return u.client.WriteLock(lock).LockWait(u.ctx, u.name) })},
+	{name: "YieldRead", family: readersAndWriters, waits: true, use: yielding(func(u *user) locker.Report { return u.client.ReadLock(lock).LockWait(u.ctx, u.name) })},
+	{name: "YieldWrite", family: readersAndWriters, waits: true, use: yielding(func(u *user) locker.Report { return u.client.WriteLock(lock).LockWait(u.ctx, u.name) })},
 
 	{name: "TrySlot", family: semaphores, use: reported(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).Lock(u.ctx, u.name) })},
 	{name: "Slot", family: semaphores, waits: true, use: reported(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name) })},
+	{name: "YieldSlot", family: semaphores, waits: true, use: yielding(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name) })},
 
 	{name: "Share", family: partitions, waits: true, lasts: true, pauses: true, use: share},
 }

@@ -20,7 +20,7 @@ func (c *client) checkClosed(err error, took time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for key, kv := range c.keys {
-		if err == nil && c.worst < late && c.restores == 0 && c.owners[kv.Lease] == c.name {
+		if err == nil && c.worst < late && c.restores == 0 && c.owners[kv.Lease] == c.name && !c.mayLeave(kv.Lease) {
 			c.broken("client %s is closed, and the key %s is left", c.name, key)
 		}
 	}
@@ -44,7 +44,7 @@ func (c *client) checkLeases() {
 	}
 	c.leasesChecked = true
 	for _, l := range resp.Leases {
-		if c.owners[l.ID] == c.name {
+		if c.owners[l.ID] == c.name && !c.mayLeave(l.ID) {
 			c.broken("client %s is closed, and one of its leases is left", c.name)
 		}
 	}

@@ -61,7 +61,7 @@ func (h *history) checkCalls() {
 	defer h.mu.Unlock()
 	// If no message is late, clients wait for nothing but messages. A longer run means that a
 	// notification was missed and only a periodic read revealed the change.
-	polls := slices.ContainsFunc(h.users, func(u *user) bool { return u.pauses })
+	polls := slices.ContainsFunc(h.users, func(u *user) bool { return u.pauses || u.expires })
 	if took := time.Since(h.start); took > pauses && h.worst < late && !h.rested && !h.disturbed && !polls && !delayed {
 		h.broken("the calls took %v, although no message was late", took)
 	}
