@@ -37,7 +37,7 @@ type EventKind int
 // The kinds of events.
 const (
 	Acquired EventKind = iota // the client has acquired the lock
-	Released                  // the client has released the lock, or is about to
+	Released                  // the client has released or detached the lock, or is about to
 	Lost                      // the client has lost the lock
 	Refused                   // a call has not acquired the lock
 )

@@ -252,3 +252,35 @@ func TestNewPassword(t *testing.T) {
 		loses("new", func() error { _, err := admin.UserDelete(ctx, "shop"); return err })
 	})
 }
+
+// A detached lock expires in virtual time, and reacts to the server's faults as it does in etcd.
+func TestDetachedLocks(t *testing.T) {
+	t.Parallel()
+	for what, test := range map[string]struct {
+		fault func(*lockertest.Server)
+		err   error // of Extend, 80 minutes after the lock was detached for an hour
+		early bool  // the fault itself frees the lock
+	}{
+		"none":         {func(*lockertest.Server) {}, locker.ErrLost, false},
+		"Restart":      {func(s *lockertest.Server) { s.Restart() }, nil, false},
+		"Delete":       {func(s *lockertest.Server) { s.Delete("a") }, locker.ErrLost, true},
+		"ExpireLeases": {(*lockertest.Server).ExpireLeases, locker.ErrLost, true},
+	} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				server, ctx := lockertest.NewServer(t), t.Context()
+				first := server.NewClient()
+				token, err := first.TryLock(ctx, "a", "1").Detach(ctx, time.Hour)
+				require.NoError(t, err)
+				require.NoError(t, first.Close())
+				time.Sleep(40 * time.Minute)
+				test.fault(server)
+				second := server.NewClient()
+				require.Equal(t, test.early, second.Inspect("a").Msg == locker.Success)
+				time.Sleep(40 * time.Minute)
+				_, err = second.Extend(ctx, "a", token)
+				require.ErrorIs(t, err, test.err)
+			})
+		})
+	}
+}

@@ -37,6 +37,7 @@ func detachAndRelease(u *user) {
 	release := func() error { return by.Release(ctx, lock, h.Token) }
 	if h.byToken("Release", by, release) == nil {
 		h.trustUntil(time.Time{})
+		u.await(&event{text: u.name + " releases the lock again", turn: ends}, nil)
 		err := h.byToken("Release", by, release)
 		u.mu.Lock()
 		defer u.mu.Unlock()
