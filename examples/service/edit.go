@@ -1,0 +1,119 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strconv"
+	"time"
+
+	"github.com/PumpkinSeed/locker"
+)
+
+// editTTL is how long an order stays locked after the editor's last request. Editors should extend
+// the lock every third of this time, so that one failed request doesn't cost them the lock.
+const editTTL = time.Minute
+
+// userHeader names the caller. The example assumes that an authenticating proxy sets it.
+const userHeader = "X-User"
+
+var (
+	errBadRequest = errors.New("bad request")
+	errNotOwner   = errors.New("the lock belongs to another user")
+)
+
+// beginEdit locks an order for a user and responds with the lock's token. The lock is detached, so
+// it survives this replica and any replica can extend or release it. It is the same lock that ship
+// acquires, so an order can't be shipped while someone is editing it.
+func (s *shop) beginEdit(w http.ResponseWriter, r *http.Request) {
+	ctx, name, user := r.Context(), "orders/"+r.PathValue("id"), r.Header.Get(userHeader)
+	if user == "" {
+		http.Error(w, "missing header "+userHeader, http.StatusBadRequest)
+		return
+	}
+	token, ok, err := acquireDetached(ctx, s.locks, name, user)
+	switch {
+	case errors.Is(err, locker.ErrInvalidName), errors.Is(err, locker.ErrInvalidValue):
+		http.Error(w, err.Error(), http.StatusBadRequest)
+	case err != nil:
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+	case !ok:
+		who := "someone else" // if the holder has just left, or etcd has stopped responding
+		if holder, err := s.locks.Holder(ctx, name); err == nil {
+			who = holder.Value
+		}
+		http.Error(w, "the order is locked by "+who, http.StatusConflict)
+	default:
+		w.WriteHeader(http.StatusCreated)
+		fmt.Fprintln(w, token)
+	}
+}
+
+// acquireDetached acquires a lock for editTTL. ok is false if the lock is already held.
+func acquireDetached(ctx context.Context, client locker.Client, name, user string) (token int64, ok bool, err error) {
+	report := client.TryLock(ctx, name, user)
+	if report.Msg != locker.Success {
+		return 0, false, report.Err // nil if the lock is already held
+	}
+	token, err = report.Detach(ctx, editTTL)
+	return token, err == nil, err
+}
+
+// extendEdit restarts the TTL of an edit lock.
+func (s *shop) extendEdit(w http.ResponseWriter, r *http.Request) {
+	name, token, err := s.callersLock(r)
+	if err == nil {
+		_, err = s.locks.Extend(r.Context(), name, token)
+	}
+	respondToEditor(w, err)
+}
+
+// endEdit releases an edit lock.
+func (s *shop) endEdit(w http.ResponseWriter, r *http.Request) {
+	name, token, err := s.callersLock(r)
+	if err == nil {
+		err = s.locks.Release(r.Context(), name, token)
+	}
+	respondToEditor(w, err)
+}
+
+// callersLock returns the lock and the token that a request names, after checking that the caller
+// owns them. Tokens are easy to guess, so knowing one proves nothing. The check doesn't race with
+// a later Extend or Release, because a new holder always has a new token.
+func (s *shop) callersLock(r *http.Request) (name string, token int64, err error) {
+	name, user := "orders/"+r.PathValue("id"), r.Header.Get(userHeader)
+	if user == "" {
+		return "", 0, fmt.Errorf("%w: missing header %s", errBadRequest, userHeader)
+	}
+	if token, err = strconv.ParseInt(r.PathValue("token"), 10, 64); err != nil || token <= 0 {
+		return "", 0, fmt.Errorf("%w: the token must be a positive integer", errBadRequest)
+	}
+	switch holder, err := s.locks.Holder(r.Context(), name); {
+	case errors.As(err, new(locker.LockNotFound)):
+		return "", 0, locker.ErrLost
+	case err != nil:
+		return "", 0, err
+	case holder.Token != token:
+		return "", 0, locker.ErrLost
+	case holder.Value != user:
+		return "", 0, errNotOwner
+	}
+	return name, token, nil
+}
+
+// respondToEditor reports the result of extending or releasing an edit lock.
+func respondToEditor(w http.ResponseWriter, err error) {
+	switch {
+	case err == nil:
+		w.WriteHeader(http.StatusNoContent)
+	case errors.Is(err, errBadRequest), errors.Is(err, locker.ErrInvalidName):
+		http.Error(w, err.Error(), http.StatusBadRequest)
+	case errors.Is(err, errNotOwner):
+		http.Error(w, err.Error(), http.StatusForbidden)
+	case errors.Is(err, locker.ErrLost):
+		http.Error(w, "the lock has expired or was released", http.StatusGone)
+	default: // the outcome is unknown, and the request is safe to retry
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+	}
+}
