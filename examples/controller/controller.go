@@ -44,7 +44,7 @@ func newCache(config *rest.Config, options cache.Options) (cache.Cache, error) {
 
 type cancelableCache struct{ cache.Cache }
 
-// WaitForCacheSync also reports true if ctx was canceled, so that the manager goes on to shut down.
+// WaitForCacheSync also reports true if ctx was canceled, so that the manager can shut down.
 // A timeout is still a failure.
 func (c cancelableCache) WaitForCacheSync(ctx context.Context) bool {
 	return c.Cache.WaitForCacheSync(ctx) || ctx.Err() == context.Canceled
