@@ -26,4 +26,4 @@ jobs:
           go-version: 1.26.x
           check-latest: true
           cache-dependency-path: "**/*.sum"
-      - run: bash .ci/run bench busy newest compat alerts controller packages versions simulations delays explorations year campaign
+      - run: bash .ci/run bench busy newest compat alerts controller packages versions everyday-full simulations delays explorations year campaign
