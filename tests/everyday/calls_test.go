@@ -26,11 +26,14 @@ type call struct {
 
 	// rival acquires the lock from another client before the call begins. It is nil if the call
 	// needs a free lock.
-	rival func(ctx context.Context, c locker.Client, name string) locker.Report
+	rival acquire
 
 	noContext bool // the method takes no context, so only the client's timeout bounds it
 	use       func(u *use) error
 }
+
+// An acquire waits for a lock on behalf of a client that is not under test.
+type acquire func(ctx context.Context, c locker.Client, name string) locker.Report
 
 var calls = []call{
 	{name: "Client.Lock", noContext: true, use: func(u *use) error { return u.hold(u.Lock(u.name, ours, nil)) }},
@@ -89,6 +92,22 @@ var calls = []call{
 	{name: "RWLock.LockWait to read", rival: write, use: func(u *use) error { return u.hold(u.ReadLock(u.name).LockWait(u.ctx, ours)) }},
 	{name: "RWLock.Do to write", rival: read, use: func(u *use) error { return u.WriteLock(u.name).Do(u.ctx, ours, u.work) }},
 	{name: "RWLock.TryDo to write", use: func(u *use) error { return ran(u.WriteLock(u.name).TryDo(u.ctx, ours, u.work)) }},
+
+	{name: "Client.TryLock", use: func(u *use) error { return u.hold(u.TryLock(u.ctx, u.name, ours)) }},
+	{name: "Client.Holder", rival: lock, use: func(u *use) error {
+		h, err := u.Holder(u.ctx, u.name)
+		return cmp.Or(err, want(h.Value, theirs), want(h.Token, u.rival.Token))
+	}},
+
+	{name: "Report.Contended", use: yieldTo(lock, func(u *use) locker.Report { return u.TryLock(u.ctx, u.name, ours) })},
+	{name: "Report.Contended of a slot", use: yieldTo(slot, func(u *use) locker.Report { return u.Semaphore(u.name, 1).Lock(u.ctx, ours) })},
+	{name: "Report.Contended of a reader", use: yieldTo(write, func(u *use) locker.Report { return u.ReadLock(u.name).Lock(u.ctx, ours) })},
+	{name: "Report.Contended of a writer", use: yieldTo(read, func(u *use) locker.Report { return u.WriteLock(u.name).Lock(u.ctx, ours) })},
+
+	{name: "Report.Detach", use: detach},
+	{name: "Client.Close after Detach", noContext: true, use: closeAfterDetach},
+	{name: "Client.Extend", rival: detached, use: extend},
+	{name: "Client.Release", rival: detached, use: release},
 }
 
 // localMethods never talk to etcd, so they need no row in calls.
@@ -147,6 +166,13 @@ func ran(ran bool, err error) error {
 // work is the callback that runs under a lock. It blocks until the trial lets the call finish.
 func (u *use) work(ctx context.Context, _ int64) error {
 	u.acquired.Store(true)
+	return u.pauseUntil(ctx)
+}
+
+// pause is the midpoint of a call that holds no lock.
+func (u *use) pause() error { return u.pauseUntil(u.ctx) }
+
+func (u *use) pauseUntil(ctx context.Context) error {
 	u.reachMidpoint()
 	select {
 	case <-u.resumed:

@@ -36,6 +36,7 @@ var (
 	seed = flag.Uint64("seed", 1, "decides when each client connects and calls, and which setup a call uses on real etcd")
 	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with and without authentication")
 	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
+	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")
 )
 
 // ttls are the default TTL and the recommended one.
@@ -61,7 +62,9 @@ func TestVirtual(t *testing.T) {
 						w.duration, w.spread = ttl+time.Second, ttl/2 // covers every phase of the keepalive cycle
 						var trials []*trial
 						for _, call := range calls {
-							trials = append(trials, &trial{world: w, call: call, setup: setup, ttl: ttl})
+							if regexp.MustCompile(*rows).MatchString(call.name) {
+								trials = append(trials, &trial{world: w, call: call, setup: setup, ttl: ttl})
+							}
 						}
 						w.run(situation, trials)
 					})
@@ -124,7 +127,7 @@ func TestReal(t *testing.T) {
 func callTrials(w *world, s situation, salt uint64) (trials []*trial) {
 	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != w.password })
 	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(calls)) {
-		if n < len(calls)/2 || s.healthy || *full {
+		if (*rows != "" || n < len(calls)/2 || s.healthy || *full) && regexp.MustCompile(*rows).MatchString(calls[i].name) {
 			setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]
 			trials = append(trials, &trial{world: w, call: calls[i], setup: setup, ttl: ttl})
 		}

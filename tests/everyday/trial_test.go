@@ -19,6 +19,13 @@ const (
 	// etcd has quorum. Share alone waits 3 s for other replicas.
 	progress = 10 * time.Second
 
+	// notice is how long Contended may take to be closed once etcd shows a waiter.
+	notice = 2 * time.Second
+
+	// slowLogin is added to notice for an etcd client that logs in for every stream. The watch
+	// can't start before that login, and each attempt that reaches a frozen member costs up to 3 s.
+	slowLogin = 6 * time.Second
+
 	// recovery is how soon after an outage a client must acquire a lock again.
 	recovery = 5 * time.Second
 
@@ -145,6 +152,9 @@ func (t *trial) giveUp() error {
 	if err == nil && u.err == nil {
 		err = errors.New("the call succeeded without etcd")
 	}
+	if err == nil && !u.acquired.Load() && errors.Is(u.err, locker.ErrLost) {
+		err = fmt.Errorf("the call mistook the outage for a lost lock: %w", u.err)
+	}
 	return errors.Join(<-paused, wrap("new call", err))
 }
 
@@ -162,6 +172,13 @@ func (t *trial) yield() error {
 func (t *trial) recover(deadline time.Time) error {
 	if err := t.recoverBy(t.client, deadline); err != nil {
 		return err
+	}
+	if check := t.paused.afterOutage; check != nil {
+		ctx, cancel := context.WithTimeout(t.t.Context(), progress)
+		defer cancel()
+		if err := check(ctx); err != nil {
+			return wrap("paused call", err)
+		}
 	}
 	return errors.Join(t.complete(t.client), closeInTime(t.client))
 }

@@ -21,6 +21,12 @@ type use struct {
 	cancel    context.CancelFunc
 	newClient func() (locker.Client, error)
 	rival     locker.Report // zero if the call has no rival
+	other     locker.Client // a client that is not under test, and whose network never fails
+	notice    time.Duration // the time limit of Contended
+
+	// afterOutage, if the call sets it, checks what became of its lock when an outage is over. It is
+	// valid once done is closed.
+	afterOutage func(context.Context) error
 
 	midpoint      chan struct{}
 	reachMidpoint func()
@@ -32,7 +38,10 @@ type use struct {
 
 // newUse returns a use of a lock that no other use shares.
 func (t *trial) newUse(c locker.Client) *use {
-	u := &use{Client: c, name: t.newName(), newClient: t.newClient, midpoint: make(chan struct{}), resumed: make(chan struct{}), done: make(chan struct{})}
+	u := &use{Client: c, name: t.newName(), newClient: t.newClient, other: t.rival, midpoint: make(chan struct{}), resumed: make(chan struct{}), done: make(chan struct{})}
+	if u.notice = notice; t.setup.plain && t.setup.password {
+		u.notice += slowLogin
+	}
 	u.ctx, u.cancel = context.WithCancel(t.t.Context())
 	u.reachMidpoint = sync.OnceFunc(func() { close(u.midpoint) })
 	return u
