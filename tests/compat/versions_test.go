@@ -29,13 +29,14 @@ func TestVersions(t *testing.T) {
 	once, schedule := build(t, folder, "./ticks"), build(t, folder, "./ticks", "-tags=schedule")
 	for _, commit := range []string{firstLocks, firstSemaphores, released, firstShares, latest} {
 		before := checkout(t, commit)
-		for _, program := range []string{"worker", "ticks"} {
+		for _, program := range []string{"worker", "ticks", "try"} {
 			require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))
 		}
-		earlier := build(t, before, "./worker")
+		earlier, try := build(t, before, "./worker"), build(t, before, "./try")
 		t.Run(commit[:7]+" first", func(t *testing.T) { testQueue(t, earlier, worker, worker) })
 		t.Run(commit[:7]+" second", func(t *testing.T) { testQueue(t, worker, earlier, worker) })
 		t.Run(commit[:7]+" in contention", func(t *testing.T) { testContention(t, earlier, worker) })
+		t.Run(commit[:7]+" with detached locks", func(t *testing.T) { testDetached(t, earlier, try) })
 		if commit == firstLocks {
 			continue
 		}

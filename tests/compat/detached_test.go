@@ -1,0 +1,94 @@
+package compat
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// testDetached checks that clients of an earlier version see a detached lock as an ordinary held
+// lock, and that their own locks are safe from Extend and Release. worker and try are the programs
+// of those names, built with that version.
+func testDetached(t *testing.T, worker, try string) {
+	t.Parallel()
+	ctx, lock := t.Context(), newLock(t, 1)
+	client, err := locker.New(machines, 10, 60, ctx)
+	require.NoError(t, err)
+	defer client.Close()
+
+	tryEarlier := func() string {
+		cmd := exec.CommandContext(ctx, try, strings.Join(machines, ","), lock.name)
+		cmd.Stderr = os.Stderr
+		out, err := cmd.Output()
+		require.NoError(t, err)
+		return strings.TrimSpace(string(out))
+	}
+	enqueue := func() int {
+		number := lock.start(t, worker)
+		etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool { return len(lock.keysOf(t, number)) > 0 })
+		return number
+	}
+	finish := func(number int) { // the worker fails if it has lost the lock
+		require.NoError(t, lock.workers[number].input.Close())
+		require.NoError(t, lock.workers[number].Wait())
+	}
+	acquire := func() locker.Report {
+		r := client.TryLock(ctx, lock.name, "current")
+		require.NoError(t, r.Err)
+		require.True(t, r.Held())
+		return r
+	}
+	holder := func() locker.Holder {
+		h, err := client.Holder(ctx, lock.name)
+		require.NoError(t, err)
+		return h
+	}
+
+	// One waiter queues before Detach and one after it. Release serves them in order.
+	r := acquire()
+	require.False(t, syncutil.Closed(r.Contended()))
+	first := enqueue()
+	etcdtest.ReceiveWithin(t, r.Contended(), soon)
+	token, err := r.Detach(ctx, time.Hour)
+	require.NoError(t, err)
+	second := enqueue()
+	require.Equal(t, token, holder().Token)
+	require.NoError(t, client.Release(ctx, lock.name, token))
+	require.Equal(t, first, lock.holder(t))
+
+	// The waiter's lock is attached, so even its own token can't extend or release it.
+	attached := holder()
+	_, err = client.Extend(ctx, lock.name, attached.Token)
+	require.ErrorIs(t, err, locker.ErrLost)
+	require.ErrorIs(t, client.Release(ctx, lock.name, attached.Token), locker.ErrLost)
+	require.Equal(t, attached, holder())
+	finish(first)
+	require.Equal(t, second, lock.holder(t))
+	finish(second)
+
+	// With an empty queue, only the detached lock itself can reject a try-lock.
+	token, err = acquire().Detach(ctx, time.Hour)
+	require.NoError(t, err)
+	require.Equal(t, "fail current", tryEarlier())
+	require.NoError(t, client.Release(ctx, lock.name, token))
+
+	// A waiter gets the lock when it expires, and no sooner.
+	const ttl = 2 * time.Second
+	r = acquire()
+	third := enqueue()
+	began := time.Now()
+	_, err = r.Detach(ctx, ttl)
+	require.NoError(t, err)
+	require.Equal(t, third, lock.holder(t))
+	require.GreaterOrEqual(t, time.Since(began), ttl)
+	finish(third)
+	require.Empty(t, lock.keys(t))
+}
