@@ -59,6 +59,14 @@ func unmark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, tokensKey{}, (*tokens)(nil))
 }
 
+type denialKey struct{}
+
+// ExpectDenial marks a request that etcd is meant to deny, so that the denial causes no login.
+// clientv3 3.5 drops its auth token during a login, which makes concurrent requests fail.
+func ExpectDenial(ctx context.Context) context.Context {
+	return context.WithValue(ctx, denialKey{}, true)
+}
+
 // IsMarked reports whether this package already retries a request.
 func IsMarked(ctx context.Context) bool { return ctx.Value(tokensKey{}) != nil }
 
@@ -78,7 +86,11 @@ func ShareToken(ctx context.Context, method string, req, reply any, cc *grpc.Cli
 		})
 	}
 	used := t.used.Load()
-	err := t.explain(used, invoke(ctx, method, req, reply, cc, opts...))
+	err := invoke(ctx, method, req, reply, cc, opts...)
+	if ctx.Value(denialKey{}) != nil && errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) {
+		return err
+	}
+	err = t.explain(used, err)
 	if TokenRefused(rpctypes.Error(err)) && used != nil && used == t.shared.known() {
 		// Etcd's client now repeats the request with the same token. Each pause doubles the age of the
 		// token, so only a few requests follow before the client gets another one.
