@@ -1,0 +1,196 @@
+package simulation
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A wait is a blocking call for a lock, a slot or the door.
+type wait struct {
+	user   *user
+	method string
+	limit  int       // the number of slots, if the call waits for one
+	ended  time.Time // zero until the call stops waiting
+}
+
+// beginWait records a blocking call. u.mu must be held.
+func (u *user) beginWait(method, name string) *wait {
+	w, l := &wait{user: u, method: method, limit: u.limit}, u.lock(name)
+	l.waits = append(l.waits, w)
+	return w
+}
+
+// endWaits locks u.mu.
+func (u *user) endWaits(waits ...*wait) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, w := range waits {
+		w.ended = time.Now()
+	}
+}
+
+// mayWait records a call of Lead or DoAll, which may wait for its locks at any time until it
+// returns. It locks u.mu.
+func (u *user) mayWait(method string, names ...string) (returned func()) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	var waits []*wait
+	for _, name := range names {
+		waits = append(waits, u.beginWait(method, name))
+	}
+	return func() { u.endWaits(waits...) }
+}
+
+// kindOf returns what the holder of a key is: a "lock", "slot", "reader" or "writer".
+func kindOf(key string) string {
+	switch {
+	case isSlot(key):
+		return "slot"
+	case key == door:
+		return "writer"
+	case strings.HasPrefix(key, readers):
+		return "reader"
+	}
+	return "lock"
+}
+
+// publicName returns the name that callers use for the lock that a key belongs to.
+func publicName(key string) string {
+	name, _, _ := strings.Cut(key, "/")
+	return name
+}
+
+// keepOrYield holds a lock for a while, or until done is closed. Some holders then call Contended,
+// and keep the lock until there is a waiter or a missed waiter would have broken the rule.
+func (u *user) keepOrYield(h *hold, r locker.Report, done <-chan struct{}) {
+	if !u.yields || u.rand.IntN(5) > 0 {
+		u.keep(done)
+		return
+	}
+	if u.rand.IntN(2) == 0 {
+		u.keep(done)
+	}
+	asked, contended := time.Now(), r.Contended()
+	select {
+	case <-contended:
+	case <-done:
+	case <-time.After(upTo(u.rand, 2*u.signalLimit())):
+	}
+	u.checkContended(h, asked, contended)
+	if contended == nil || r.Contended() != contended {
+		u.fail("client %s: Contended of %s returned nil or two different channels", u.client.name, h.lock.name)
+	}
+	u.client.link.AwaitThaw()
+}
+
+// signalLimit is how long Contended may take to signal a waiter in the calm.
+func (s *simulation) signalLimit() time.Duration { return 2*grace + s.slack() }
+
+// checkContended checks that the channel that Contended returned at the time asked is closed if and
+// only if another caller has waited. It locks u.mu.
+func (u *user) checkContended(h *hold, asked time.Time, contended <-chan struct{}) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	kind := kindOf(h.lock.name)
+	if syncutil.Closed(contended) {
+		u.note("client %s: Contended of %s is closed after %v", u.client.name, h.lock.name, time.Since(asked))
+		u.outcomes["Contended, "+kind+": closed"]++
+		if !u.hadWaiter(h) {
+			u.broken("client %s: Contended of the %s %s with token %d is closed, but no one else waited", u.client.name, kind, h.lock.name, h.revision)
+		}
+		return
+	}
+	u.outcomes["Contended, "+kind+": open"]++
+	if !h.to.IsZero() || !h.ended.IsZero() || !u.client.closing.IsZero() {
+		return
+	}
+	q, waiters := u.rivalsOf(h), u.waitersFor(h.lock)
+	if kind == "reader" {
+		waiters = q.waiting
+	}
+	for _, l := range u.locks {
+		if u.queueOf(l) == q && l.untold() { // a waiter may be stuck behind a holder in its own client
+			return
+		}
+	}
+	for _, w := range q.waits {
+		since, waiting := waiters[w.user]
+		if !waiting || !w.ended.IsZero() || !w.wants(h) || !w.user.client.closing.IsZero() {
+			continue
+		}
+		if missed := min(time.Since(since), time.Since(asked), time.Since(q.parted), u.settledFor()); missed > u.signalLimit() {
+			u.broken("client %s: Contended of the %s %s is open, but user %s has waited for %v", u.client.name, kind, h.lock.name, w.user.name, missed)
+		}
+	}
+}
+
+// rivalsOf returns the state that tracks the callers who wait for h.
+func (s *simulation) rivalsOf(h *hold) *lockState {
+	if kindOf(h.lock.name) == "reader" {
+		return s.lock(door)
+	}
+	return s.queueOf(h.lock)
+}
+
+// wants reports whether w is a kind of call that signals the holder of h.
+func (w *wait) wants(h *hold) bool {
+	switch kindOf(h.lock.name) {
+	case "reader":
+		return w.method == "write"
+	case "slot":
+		return slotName(w.limit) > h.lock.name // there are fewer than ten slots
+	}
+	return true
+}
+
+// hadWaiter reports whether another caller has waited for h since its key was written. A queue
+// entry also counts, even if its caller has given up or crashed, unless it is the entry of h's own
+// call under h's lease. Under a lease that the client has lost, that entry looks like anyone else's.
+func (u *user) hadWaiter(h *hold) bool {
+	q := u.rivalsOf(h)
+	if slices.ContainsFunc(q.waits, func(w *wait) bool {
+		return w.user != u && w.wants(h) && (w.ended.IsZero() || !w.ended.Before(h.began))
+	}) {
+		return true
+	}
+	if kindOf(h.lock.name) == "reader" {
+		// A try-lock that races with a reader holds the door until it notices the reader, who can't
+		// tell it from a waiting writer. An operator's value also counts as a writer.
+		return slices.ContainsFunc(q.versions, func(v *version) bool {
+			return (strings.HasPrefix(v.value, writes) || v.lease == 0) && v.lasted(h.began)
+		})
+	}
+	return slices.ContainsFunc(q.entries, func(e *entry) bool {
+		own := e.lease == h.lease && (e.value == h.value || strings.HasSuffix(e.value, " "+h.value))
+		return !own && (e.ended.IsZero() || !e.ended.Before(h.began))
+	})
+}
+
+// An entry is a client's key in a queue, from one put to the next change.
+type entry struct {
+	lease int64
+	value string
+	ended time.Time // zero while etcd has the entry
+}
+
+// putEntry records that the entry of a lease was created or replaced.
+func (l *lockState) putEntry(lease int64, value []byte) {
+	l.endEntry(lease)
+	l.entries = append(l.entries, &entry{lease: lease, value: string(value)})
+}
+
+// endEntry records that the entry of a lease is gone, if there was one.
+func (l *lockState) endEntry(lease int64) {
+	for _, e := range slices.Backward(l.entries) {
+		if e.lease == lease {
+			if e.ended.IsZero() {
+				e.ended = time.Now()
+			}
+			return
+		}
+	}
+}
