@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 
@@ -166,7 +167,7 @@ func (u *user) hadWaiter(h *hold) bool {
 	}
 	return slices.ContainsFunc(q.entries, func(e *entry) bool {
 		own := e.lease == h.lease && (e.value == h.value || strings.HasSuffix(e.value, " "+h.value))
-		return !own && (e.ended.IsZero() || !e.ended.Before(h.began))
+		return !own && e.fits(h) && (e.ended.IsZero() || !e.ended.Before(h.began))
 	})
 }
 
@@ -175,6 +176,14 @@ type entry struct {
 	lease int64
 	value string
 	ended time.Time // zero while etcd has the entry
+}
+
+// fits reports whether the waiter could use the lock or slot of h. The value of a semaphore's entry
+// begins with the waiter's number of slots.
+func (e *entry) fits(h *hold) bool {
+	slots, _, _ := strings.Cut(e.value, " ")
+	limit, _ := strconv.Atoi(slots)
+	return !isSlot(h.lock.name) || slotName(limit) > h.lock.name
 }
 
 // putEntry records that the entry of a lease was created or replaced.
