@@ -150,7 +150,7 @@ func (w *wait) wants(h *hold) bool {
 
 // hadWaiter reports whether another caller has waited for h since its key was written. A queue
 // entry also counts, even if its caller has given up or crashed, unless it is the entry of h's own
-// call under h's lease. Under a lease that the client has lost, that entry looks like anyone else's.
+// call under h's lease. Under a lease that the client has lost, it looks like anyone else's.
 func (u *user) hadWaiter(h *hold) bool {
 	q := u.rivalsOf(h)
 	if slices.ContainsFunc(q.waits, func(w *wait) bool {
