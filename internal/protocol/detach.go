@@ -1,6 +1,7 @@
 package protocol
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -52,7 +53,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	// The requests run in a task so that Close waits for the cleanup.
 	outcomes := make(chan outcome)
 	started := c.tasks.Go(func() {
-		lease, token, err := c.moveToNewLease(c.etcd.Within(calling), g, ttl)
+		lease, token, err := c.moveToNewLease(calling, g, ttl)
 		select {
 		case outcomes <- outcome{token, err}:
 			if err == nil {
@@ -87,10 +88,14 @@ func CanceledByDetach(ctx context.Context) bool {
 
 // moveToNewLease grants the lease of a detached lock and attaches the key to it. After an error,
 // lease is nonzero if that lease may exist.
-func (c *Client) moveToNewLease(limit etcd.Limit, g holds.Grant, ttl time.Duration) (lease, token int64, err error) {
-	if lease, err = c.etcd.GrantUnrenewed(limit, ttl, keys.DetachedTag); err != nil {
-		return lease, 0, err
+func (c *Client) moveToNewLease(ctx context.Context, g holds.Grant, ttl time.Duration) (lease, token int64, err error) {
+	// ctx doesn't cancel the grant, because the revocation that follows could overtake it and leave
+	// an empty lease for the whole TTL.
+	limit := c.etcd.Within(c.live)
+	if lease, err = c.etcd.GrantUnrenewed(limit, ttl, keys.DetachedTag); err != nil || ctx.Err() != nil {
+		return lease, 0, cmp.Or(context.Cause(ctx), err)
 	}
+	limit.Ctx = ctx
 	r := c.etcd.Commit(limit, &pb.TxnRequest{
 		Compare: keys.Written(g.Name, g.Token, int64(g.Lease.ID)),
 		Success: []*pb.RequestOp{keys.Put(g.Name, g.Value, lease)},

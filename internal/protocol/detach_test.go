@@ -11,6 +11,7 @@ import (
 
 	"github.com/PumpkinSeed/locker/internal/holds"
 	"github.com/PumpkinSeed/locker/internal/keys"
+	"github.com/PumpkinSeed/locker/internal/simnet"
 )
 
 // mustDetach acquires a free lock and detaches it for an hour.
@@ -221,5 +222,23 @@ func TestExtend_CountsFromTheCall(t *testing.T) {
 		until, err := a.Extend(t.Context(), "lock", token)
 		require.NoError(t, err)
 		require.Equal(t, 54*time.Minute, until.Sub(began))
+	})
+}
+
+// If the caller gives up during the grant, the revocation must not overtake that grant.
+func TestDetach_CanceledDuringGrant(t *testing.T) {
+	run(t, func(t *testing.T, etcd *server) {
+		a := etcd.newClient("a")
+		for i := range 20 { // each message has its own latency
+			h := a.mustLock(fmt.Sprint("lock ", i))
+			ctx, cancel := context.WithTimeout(t.Context(), time.Microsecond)
+			defer cancel()
+			etcd.net.SetFaults(simnet.Faults{Late: 2}, time.Now().Add(soon))
+			_, err := a.Detach(ctx, h, time.Hour)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			time.Sleep(timeout)
+			require.Nil(t, etcd.get(h.Name))
+			require.Empty(t, etcd.detachedLeases())
+		}
 	})
 }
