@@ -133,7 +133,7 @@ func (u *user) holder(name string) (token int64) {
 	return h.Token
 }
 
-// detach detaches a lock, and goes on to use its token if that succeeds.
+// detach detaches a lock, and then uses its token if that succeeds.
 func (u *user) detach(ctx context.Context, h *hold, r locker.Report) {
 	name, ttl := h.lock.name, pick(u.rand, detachTTLs...)
 	d := &detachment{client: u.client, from: h.version, began: time.Now()}
