@@ -5,9 +5,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
+	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/simnet"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
@@ -27,6 +34,10 @@ func yieldTo(waiter acquire, try func(u *use) locker.Report) func(u *use) error 
 		turn, err := u.enqueue(waiter, contended)
 		if err != nil {
 			return err
+		}
+		select {
+		case <-contended:
+		case <-u.settled:
 		}
 		select {
 		case <-contended:
@@ -58,6 +69,63 @@ func (u *use) enqueue(waiter acquire, queued <-chan struct{}) (turn <-chan locke
 		}
 		if u.isQueued(u.ctx, u.other) {
 			return result, nil
+		}
+	}
+}
+
+// An idle client gets no sign that the member serving its watches has failed until it next reads
+// etcd's revision. TestStaleWatch checks the resulting delay against the limit in docs/limits.md,
+// at every phase of that cycle. The matrix reaches this case only when a failure strikes within
+// the few milliseconds between the start of a watch and its event.
+func TestStaleWatch(t *testing.T) {
+	// Each case starts waiting for an event, and returns a function that causes it and blocks until
+	// the client has noticed.
+	cases := map[string]func(w *world, c locker.Client, name string) (cause func()){
+		"Contended": func(w *world, c locker.Client, name string) func() {
+			contended := c.TryLock(w.t.Context(), name, ours).Contended()
+			return func() {
+				ctx, cancel := syncutil.Until(w.t.Context(), contended, func() error { return nil })
+				defer cancel()
+				w.rival.LockWait(ctx, name, theirs, nil)
+				assert.True(w.t, syncutil.Closed(contended))
+			}
+		},
+		"LockWait": func(w *world, c locker.Client, name string) func() {
+			held, turn := w.rival.TryLock(w.t.Context(), name, theirs), make(chan locker.Report, 1)
+			go func() { turn <- c.LockWait(w.t.Context(), name, ours, nil) }()
+			return func() {
+				assert.NoError(w.t, held.Unlock())
+				assert.NoError(w.t, (<-turn).Err)
+			}
+		},
+	}
+	for name, wait := range cases {
+		for failure, fail := range map[string]func(*world, int) func(){"frozen": freeze, "partitioned": isolate} {
+			t.Run(name+"/"+failure, func(t *testing.T) {
+				simnet.Run(t, func(t *testing.T) {
+					w := newWorld(t, newVirtualCluster(t, situation{}), false)
+					w.rival = w.connectRival(bystanders, time.Minute)
+					var causes []func()
+					for range 100 {
+						causes = append(causes, wait(w, w.connectRival(subjects, time.Minute), w.newName()))
+						time.Sleep(25 * time.Millisecond)
+					}
+					defer fail(w, w.follower())()
+
+					began, delays := time.Now(), make([]time.Duration, len(causes))
+					var all sync.WaitGroup
+					for i, cause := range causes {
+						all.Go(func() {
+							cause()
+							delays[i] = time.Since(began)
+						})
+					}
+					all.Wait()
+					t.Logf("longest delay: %v", slices.Max(delays))
+					require.Greater(t, slices.Max(delays), time.Second, "no watch was on the failed member")
+					require.LessOrEqual(t, slices.Max(delays), staleWatch)
+				})
+			})
 		}
 	}
 }

@@ -19,8 +19,16 @@ const (
 	// etcd has quorum. Share alone waits 3 s for other replicas.
 	progress = 10 * time.Second
 
-	// notice is how long Contended may take to be closed once etcd shows a waiter.
+	// notice is how long Contended may take to be closed once etcd shows a waiter and the failover,
+	// if there is one, is over.
 	notice = 2 * time.Second
+
+	// staleWatch is how long an idle client may take to move its watches off a failed member.
+	staleWatch = 4 * time.Second
+
+	// failover adds the login that the move needs if the auth token has expired. A login that
+	// reaches a frozen member is hedged after 3 s.
+	failover = staleWatch + 3*time.Second
 
 	// slowLogin is added to notice for an etcd client that logs in for every stream. The watch
 	// can't start before that login, and each attempt that reaches a frozen member costs up to 3 s.

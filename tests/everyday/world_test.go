@@ -65,10 +65,11 @@ type world struct {
 	holder   locker.Client // the rival of the paused calls
 	names    atomic.Int64
 	struck   chan struct{} // closed once the failure is in place, in situations with quorum
+	settled  chan struct{} // closed once the clients have had time to fail over
 }
 
 func newWorld(t *testing.T, c cluster, password bool) *world {
-	w := &world{cluster: c, t: t, password: password, struck: make(chan struct{})}
+	w := &world{cluster: c, t: t, password: password, struck: make(chan struct{}), settled: make(chan struct{})}
 	config := locker.Config(c.endpoints(bystanders), timeout)
 	if password {
 		anonymous := w.connectEtcd(config)
@@ -169,6 +170,12 @@ func (w *world) runWithQuorum(s situation, trials []participant) {
 		}
 		end = s.begin(w)
 		strike()
+		if s.healthy {
+			close(w.settled)
+		} else {
+			settling := time.AfterFunc(failover, func() { close(w.settled) })
+			w.t.Cleanup(func() { settling.Stop() })
+		}
 		time.Sleep(w.duration)
 	})
 	defer func() {
@@ -184,6 +191,7 @@ func (w *world) runWithQuorum(s situation, trials []participant) {
 
 // runOutage expects calls to return promptly while etcd is unavailable, and to succeed afterward.
 func (w *world) runOutage(s situation, trials []participant) {
+	close(w.settled) // a call either fails during the outage or starts after the recovery
 	end := sync.OnceFunc(s.begin(w))
 	defer end()
 	over := time.After(w.duration)
