@@ -92,7 +92,7 @@ func (l *lockAll) Try(i int) bool {
 	if h == nil {
 		return false
 	}
-	l.reports[i] = l.client.report(l.names[i], h.Began, h, nil)
+	l.reports[i] = l.client.acquired(h)
 	return true
 }
 

@@ -67,14 +67,14 @@ func newObserver(ctx context.Context, f *func(Event), prefix string) *observer {
 }
 
 // changed reports the begin or the end of a hold.
-func (o *observer) changed(h *holds.Hold, cause error) {
+func (o *observer) changed(h *holds.Hold, elapsed time.Duration, cause error) {
 	name, slot := nameOf(h, o.prefix)
-	e := Event{Kind: Acquired, Name: name, Slot: slot, Token: h.Token, Elapsed: h.Waited}
+	e := Event{Kind: Acquired, Name: name, Slot: slot, Token: h.Token, Elapsed: elapsed}
 	switch {
 	case errors.Is(cause, ErrLost):
-		e.Kind, e.Elapsed, e.Err = Lost, time.Since(h.Began), cause
+		e.Kind, e.Err = Lost, cause
 	case cause != nil:
-		e.Kind, e.Elapsed = Released, time.Since(h.Began)
+		e.Kind = Released
 	}
 	o.feed.Add(e)
 }

@@ -25,8 +25,8 @@ func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan stru
 	}
 	h.contention = &contention{signal: make(chan struct{}), stop: func() {}}
 	switch {
-	case h.ended.Load():
-	case t.records[h.Name].waiters.Len() > 0:
+	case h.ended():
+	case !t.records[h.Name].waiters.empty():
 		h.contendLocked()
 	default:
 		var ctx context.Context
@@ -44,7 +44,7 @@ func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan stru
 
 // contendLocked signals a waiter to the holder of h, and to the holders of its parts.
 func (h *Hold) contendLocked() {
-	if c := h.contention; c != nil && !h.ended.Load() && !syncutil.Closed(c.signal) {
+	if c := h.contention; c != nil && !h.ended() && !syncutil.Closed(c.signal) {
 		close(c.signal)
 		c.stop()
 	}

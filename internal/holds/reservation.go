@@ -31,8 +31,8 @@ func (t *Table) TryReserve(name string) (r Reservation, found State, other *Atte
 		return r, Held, nil
 	case rec.queued():
 		return r, Queued, nil
-	case rec.state == Free && rec.waiters.Len() == 0:
-		rec.state, rec.obstacle = Reserved, Obstacle{}
+	case rec.state == Free && rec.waiters.empty():
+		rec.state, rec.obstacle = Reserved, nil
 		return Reservation{name, t}, Free, nil
 	}
 	if rec.attempt == nil {
@@ -73,9 +73,17 @@ func (r Reservation) Report(o Obstacle) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
 	rec := r.recordLocked()
-	if rec.obstacle = o; o.Taken {
+	if rec.obstacle = stored(o); o.Taken {
 		rec.endAttempt(o)
 	}
+}
+
+// stored returns o as a record keeps it.
+func stored(o Obstacle) *Obstacle {
+	if o == (Obstacle{}) {
+		return nil
+	}
+	return new(o)
 }
 
 // NotQueued stands for the revision of an entry that does not exist.
@@ -105,8 +113,8 @@ func (r *record) queued() bool { return r.entered > 0 && r.entered < NotQueued }
 func (r Reservation) Fail(err error) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
-	for rec := r.recordLocked(); rec.waiters.Len() > 0; {
-		w := rec.waiters.Front().Value.(*Waiter)
+	for rec := r.recordLocked(); !rec.waiters.empty(); {
+		w := rec.waiters.first
 		r.table.removeLocked(rec, w)
 		w.Outcome <- Outcome{Err: err}
 	}
@@ -126,7 +134,7 @@ func (r Reservation) YieldTo(o Obstacle) {
 // settleLocked ends a reservation or a hold.
 func (t *Table) settleLocked(name string, to State, o Obstacle) {
 	r := t.records[name]
-	r.state, r.obstacle = to, o
+	r.state, r.obstacle = to, stored(o)
 	r.endAttempt(o)
 	if to == Free {
 		r.token = 0

@@ -42,7 +42,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	if err := notHeld(c.names.Detach(h)); err != nil {
 		return 0, err
 	}
-	g := h.Ended()
+	g := c.names.Ended(h)
 	calling, leave := context.WithCancel(c.open)
 	defer leave()
 	type outcome struct {
