@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
+	"github.com/PumpkinSeed/locker/internal/holds"
 	"github.com/PumpkinSeed/locker/internal/several"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
@@ -20,7 +22,8 @@ import (
 //
 // DoAll calls fn when it holds all locks. tokens has their fencing tokens in the order of names.
 // fn's ctx ends when one of the locks is lost. After fn has returned, DoAll releases all locks
-// together.
+// together. If many releases fail, the error message summarizes them, and [errors.Is] checks all
+// of them.
 //
 // Each name may be given once.
 func (c Client) DoAll(ctx context.Context, names []string, value string, fn func(ctx context.Context, tokens []int64) error) (err error) {
@@ -31,25 +34,29 @@ func (c Client) DoAll(ctx context.Context, names []string, value string, fn func
 	if err := c.checkAll(ctx, sorted, value); err != nil {
 		return err
 	}
-	all := &lockAll{client: c, names: sorted, value: value, reports: make([]Report, len(sorted)), end: time.Now().Add(c.maxWait), ctx: ctx}
-	held, err := several.Acquire(len(sorted), all)
+	all := &lockAll{client: c, names: sorted, value: value, reports: make([]Report, len(sorted)), end: time.Now().Add(c.maxWait)}
+	all.lost, all.lose = context.WithCancelCause(context.Background())
+	held, err := all.acquire(ctx)
+	inner, cancel := all.context(ctx)
 	defer func() {
-		all.forget()
+		cancel()
 		err = join(err, all.unlock(held))
 	}()
 	if err != nil {
 		return err
 	}
-	inner := all.under(held)
 	if inner.Err() != nil { // ctx has ended, or a lock was lost while DoAll acquired the others
 		return withErrOf(ctx, context.Cause(inner))
 	}
+	byName := make(map[string]Report, len(sorted))
+	for i, name := range sorted {
+		byName[name] = all.reports[i]
+	}
 	tokens := make([]int64, len(names))
 	for i, name := range names {
-		place, _ := slices.BinarySearch(sorted, name)
-		tokens[i] = all.reports[place].Token
+		tokens[i] = byName[name].Token
 	}
-	return fn(inner, tokens)
+	return fn((&caller{all: byName}).mark(inner), tokens)
 }
 
 // checkAll checks the arguments of DoAll. names must be sorted.
@@ -76,12 +83,26 @@ type lockAll struct {
 	reports []Report  // in the order of names
 	end     time.Time // of all waits together, if the client has a limit for them
 
-	ctx     context.Context // ends when one of the locks that under has added is lost
-	cancels []func()        // one for each of these locks
+	ctx context.Context // bounds acquire
+
+	kept int             // how many locks DoAll keeps until it returns
+	lost context.Context // canceled when one of them is no longer held
+	lose context.CancelCauseFunc
+}
+
+// acquire acquires the locks in order. It returns how many are held, even with an error.
+func (l *lockAll) acquire(ctx context.Context) (held int, err error) {
+	ctx, cancel := l.context(ctx)
+	defer cancel()
+	l.ctx = ctx
+	held, err = several.Acquire(len(l.names), l)
+	l.keep(held)
+	return held, err
 }
 
 func (l *lockAll) Wait(i int) error {
-	l.reports[i] = l.limited().LockWait(l.under(i), l.names[i], l.value, nil)
+	l.keep(i)
+	l.reports[i] = l.limited().LockWait(l.ctx, l.names[i], l.value, nil)
 	return l.reports[i].Err
 }
 
@@ -112,25 +133,62 @@ func (l *lockAll) limited() Client {
 	return c
 }
 
-// under returns a ctx that belongs to the first n locks, and ends when one of them is lost.
-func (l *lockAll) under(n int) context.Context {
-	for _, r := range l.reports[len(l.cancels):n] {
-		ctx, cancel := r.Context(l.ctx)
-		l.ctx, l.cancels = ctx, append(l.cancels, cancel)
-	}
-	return l.ctx
+// context returns a copy of parent that is canceled when a kept lock is no longer held.
+func (l *lockAll) context(parent context.Context) (context.Context, context.CancelFunc) {
+	return syncutil.Until(parent, l.lost.Done(), func() error { return context.Cause(l.lost) })
 }
 
-// forget ends the ctx of under.
-func (l *lockAll) forget() {
-	for _, cancel := range slices.Backward(l.cancels) {
-		cancel()
+// keep makes the loss of any of the first n locks cancel l.lost.
+func (l *lockAll) keep(n int) {
+	for ; l.kept < n; l.kept++ {
+		h, c := l.reports[l.kept].holder()
+		c.core.CancelOnEnd(h, l.lose)
 	}
 }
 
-// unlock releases the first n locks together.
+// unlock releases the first n locks together, except those that the callback has detached.
 func (l *lockAll) unlock(n int) error {
-	errs := make([]error, n)
-	syncutil.For(n, n, func(i int) { errs[i] = l.reports[i].unlockAfterCallback() })
-	return errors.Join(errs...)
+	all := make([]*holds.Hold, n)
+	for i := range all {
+		all[i], _ = l.reports[i].holder()
+	}
+	var errs unlockErrors
+	for i, err := range l.client.core.UnlockAll(all) {
+		if err != nil && all[i].Cause() != holds.ErrDetached {
+			errs = append(errs, wrap("unlock", l.names[i], err))
+		}
+	}
+	if errs == nil {
+		return nil
+	}
+	return errs
+}
+
+// unlockErrors is like the result of [errors.Join], but its message stays short when thousands of
+// releases fail.
+type unlockErrors []error
+
+func (errs unlockErrors) Unwrap() []error { return errs }
+
+// Error describes the first failure of each kind. A loss is a kind of its own, so that it can't
+// disappear among the timeouts of an outage.
+func (errs unlockErrors) Error() string {
+	var lost, other []error
+	for _, err := range errs {
+		if errors.Is(err, ErrLost) {
+			lost = append(lost, err)
+		} else {
+			other = append(other, err)
+		}
+	}
+	var lines []string
+	for _, kind := range [][]error{lost, other} {
+		switch {
+		case len(kind) == 1:
+			lines = append(lines, kind[0].Error())
+		case len(kind) > 1:
+			lines = append(lines, fmt.Sprintf("%v (and %d more)", kind[0], len(kind)-1))
+		}
+	}
+	return strings.Join(lines, "\n")
 }
