@@ -63,11 +63,14 @@ func (t *txn) branch(r *pb.TxnRequest) []*pb.RequestOp {
 // holds evaluates a comparison. All keys of a range must meet it. An absent key has revision,
 // version and lease 0, and no value: a comparison of its value fails.
 func (t *txn) holds(c *pb.Compare) bool {
-	kvs := find(t.store.keys, span{c.Key, c.RangeEnd})
-	if len(kvs) == 0 {
-		return c.Target != pb.Compare_VALUE && compare(c, &mvccpb.KeyValue{})
+	empty := true
+	for kv := range t.store.keys.in(span{c.Key, c.RangeEnd}) {
+		if !compare(c, kv) {
+			return false
+		}
+		empty = false
 	}
-	return !slices.ContainsFunc(kvs, func(kv *mvccpb.KeyValue) bool { return !compare(c, kv) })
+	return !empty || c.Target != pb.Compare_VALUE && compare(c, &mvccpb.KeyValue{})
 }
 
 func compare(c *pb.Compare, kv *mvccpb.KeyValue) bool {
@@ -129,7 +132,7 @@ func (t *txn) checkPut(p *pb.PutRequest) error {
 	switch {
 	case p.Lease != 0 && t.leases[p.Lease] == nil:
 		return rpctypes.ErrGRPCLeaseNotFound
-	case (p.IgnoreValue || p.IgnoreLease) && t.store.keys[string(p.Key)] == nil:
+	case (p.IgnoreValue || p.IgnoreLease) && t.store.keys.get(p.Key) == nil:
 		return rpctypes.ErrGRPCKeyNotFound
 	}
 	return nil
@@ -155,27 +158,19 @@ func (t *txn) run(r *pb.TxnRequest) *pb.TxnResponse {
 }
 
 func (t *txn) get(r *pb.RangeRequest) *pb.RangeResponse {
-	keys := t.store.keys
-	if r.Revision > 0 {
-		keys = t.at(r.Revision)
+	keys, s := t.store.keys, span{r.Key, r.RangeEnd}
+	if r.Revision > 0 { // always earlier than this transaction's own writes
+		keys = undo(undo(keys, t.changes, s), t.store.since(r.Revision+1), s)
 	}
-	kvs := find(keys, span{r.Key, r.RangeEnd})
-	resp := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: t.revision()}, Count: int64(len(kvs))}
+	resp := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: t.revision()}, Count: int64(keys.count(s))}
 	if !r.CountOnly {
-		resp.Kvs, resp.More = selectKeys(kvs, r, t.rules)
+		resp.Kvs, resp.More = selectKeys(keys, r, t.rules)
 	}
 	return resp
 }
 
-// at returns the keys at an earlier revision, which the writes of this transaction are later than.
-func (t *txn) at(revision int64) map[string]*mvccpb.KeyValue {
-	past := *t.store
-	past.history, past.revision = slices.Concat(past.history, t.changes), t.revision()
-	return past.at(revision)
-}
-
 func (t *txn) put(r *pb.PutRequest) *pb.PutResponse {
-	old := t.store.keys[string(r.Key)]
+	old := t.store.keys.get(r.Key)
 	kv := &mvccpb.KeyValue{Key: r.Key, Value: r.Value, Lease: r.Lease, Version: 1, CreateRevision: t.store.revision + 1}
 	if old != nil {
 		kv.CreateRevision, kv.Version = old.CreateRevision, old.Version+1
@@ -187,7 +182,7 @@ func (t *txn) put(r *pb.PutRequest) *pb.PutResponse {
 		}
 	}
 	t.change(putEvent, kv, old)
-	t.store.keys[string(kv.Key)] = kv
+	t.store.keys = t.store.keys.with(kv)
 	resp := &pb.PutResponse{Header: &pb.ResponseHeader{Revision: t.revision()}}
 	if r.PrevKv {
 		resp.PrevKv = old
@@ -196,10 +191,10 @@ func (t *txn) put(r *pb.PutRequest) *pb.PutResponse {
 }
 
 func (t *txn) delete(r *pb.DeleteRangeRequest) *pb.DeleteRangeResponse {
-	kvs := find(t.store.keys, span{r.Key, r.RangeEnd})
+	kvs := slices.Collect(t.store.keys.in(span{r.Key, r.RangeEnd}))
 	for _, kv := range kvs {
 		t.change(deleteEvent, &mvccpb.KeyValue{Key: kv.Key}, kv)
-		delete(t.store.keys, string(kv.Key))
+		t.store.keys = t.store.keys.without(kv.Key)
 	}
 	resp := &pb.DeleteRangeResponse{Header: &pb.ResponseHeader{Revision: t.revision()}, Deleted: int64(len(kvs))}
 	if r.PrevKv {
@@ -224,11 +219,14 @@ func (t *txn) setPrevious() {
 	}
 }
 
-// selectKeys filters, sorts and cuts the result of a read. kvs are in the order of their keys.
-func selectKeys(kvs []*mvccpb.KeyValue, r *pb.RangeRequest, rules rules) (selected []*mvccpb.KeyValue, more bool) {
+// selectKeys returns the keys that a read requests, filtered, sorted and cut to its limit.
+func selectKeys(keys *tree, r *pb.RangeRequest, rules rules) (kvs []*mvccpb.KeyValue, more bool) {
 	filtered := r.MinModRevision != 0 || r.MaxModRevision != 0 || r.MinCreateRevision != 0 || r.MaxCreateRevision != 0
-	if r.SortOrder == pb.RangeRequest_NONE && r.Limit > 0 && !filtered {
-		kvs = kvs[:min(len(kvs), int(r.Limit)+1)] // etcd reads no more than that, and then sorts by the target
+	for kv := range keys.in(span{r.Key, r.RangeEnd}) {
+		kvs = append(kvs, kv)
+		if r.SortOrder == pb.RangeRequest_NONE && r.Limit > 0 && !filtered && int64(len(kvs)) > r.Limit {
+			break // etcd also stops one key past the limit, and only then sorts by the target
+		}
 	}
 	kvs = slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool {
 		return kv.ModRevision < r.MinModRevision || r.MaxModRevision != 0 && kv.ModRevision > r.MaxModRevision ||
