@@ -160,18 +160,18 @@ func (s sender) mayWrite(key, end []byte) error {
 	return s.may(span{key, end}, func(r right) bool { return r.write })
 }
 
-func (s sender) mayReadAll(l *lease) error {
-	for _, key := range sorted(l.keys) {
-		if err := s.mayRead([]byte(key), nil); err != nil {
-			return err
-		}
-	}
-	return nil
-}
+func (s sender) mayReadAll(l *lease) error { return s.mayAll(l, s.mayRead) }
 
-func (s sender) mayWriteAll(l *lease) error {
-	for _, key := range sorted(l.keys) {
-		if err := s.mayWrite([]byte(key), nil); err != nil {
+func (s sender) mayWriteAll(l *lease) error { return s.mayAll(l, s.mayWrite) }
+
+// mayAll applies a permission check to every key attached to a lease. The order doesn't matter,
+// because a sender gets the same error for every key that it is denied.
+func (s sender) mayAll(l *lease, may func(key, end []byte) error) error {
+	if s.mayDoAll() {
+		return nil
+	}
+	for key := range l.keys {
+		if err := may([]byte(key), nil); err != nil {
 			return err
 		}
 	}

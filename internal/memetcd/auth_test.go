@@ -1,0 +1,23 @@
+package memetcd
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Every keepalive and every put checks the keys of its lease, so a sender that needs no permissions
+// must not pay for each key.
+func TestMayAll_SkipsKeysWithoutAuthentication(t *testing.T) {
+	l := &lease{keys: map[string]bool{}}
+	for i := range 10 {
+		l.keys[fmt.Sprint(i)] = true
+	}
+	for free, want := range map[bool]int{true: 0, false: len(l.keys)} {
+		checks := 0
+		by := sender{users: newUsers(), name: "shop", free: free}
+		require.NoError(t, by.mayAll(l, func(_, _ []byte) error { checks++; return nil }))
+		require.Equal(t, want, checks)
+	}
+}
