@@ -23,7 +23,7 @@ var (
 	ctx   = context.Background()
 	etcd  clientv3.Config // with which all clients connect
 	quick = flag.Bool("quick", false, "measure so briefly that the figures only show that the benchmark works")
-	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, followed or replicas")
+	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed or replicas")
 )
 
 func main() {
@@ -36,7 +36,7 @@ func main() {
 		print func()
 	}{
 		{"pairs", pairs}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing},
-		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)},
+		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"clients", sizes(300, waitingClients)}, {"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)},
 	} {
 		if *only == "" || *only == table.name {
 			fmt.Println()

@@ -98,10 +98,15 @@ func held(name string, n int) {
 	check(c.Close())
 }
 
-// waits measures goroutines of ten clients that wait for one lock.
-func waits(name string, n int) {
+// waits measures n goroutines in ten clients that wait for one lock.
+func waits(name string, n int) { takeTurns(name, n, 10) }
+
+// waitingClients measures n clients that wait for one lock, and hold it once each.
+func waitingClients(name string, n int) { takeTurns(name, n, n) }
+
+func takeTurns(name string, n, processes int) {
 	var all []locker.Client
-	for range 10 {
+	for range processes {
 		all = append(all, newLocker(etcd))
 	}
 	clients := func() []locker.Client { return all }
