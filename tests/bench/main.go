@@ -23,7 +23,7 @@ var (
 	ctx   = context.Background()
 	etcd  clientv3.Config // with which all clients connect
 	quick = flag.Bool("quick", false, "measure so briefly that the figures only show that the benchmark works")
-	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed or replicas")
+	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas or command")
 )
 
 func main() {
@@ -35,8 +35,9 @@ func main() {
 		name  string
 		print func()
 	}{
-		{"pairs", pairs}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing},
-		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"clients", sizes(300, waitingClients)}, {"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)},
+		{"pairs", pairs}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing}, {"command", command},
+		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"clients", sizes(300, waitingClients)},
+		{"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)},
 	} {
 		if *only == "" || *only == table.name {
 			fmt.Println()
