@@ -10,8 +10,10 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 )
 
-// openAdvisory uses the locks of a session, because a lock is held for longer than a transaction
-// should last. So each lock that is held, and each wait, needs a connection of its own.
+// openAdvisory uses session-level locks, because a lock is often held for longer than a transaction
+// should last. One connection can hold thousands of advisory locks (max_locks_per_transaction sizes
+// the server's shared lock table), but a wait blocks its connection. Since any acquisition may have
+// to wait, each one takes a connection from the pool and keeps it until the lock is released.
 func openAdvisory(url string) func(context.Context) (*client, error) {
 	return func(ctx context.Context) (*client, error) {
 		config, err := pgxpool.ParseConfig(url)
