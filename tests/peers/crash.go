@@ -4,9 +4,7 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/exec"
 	"syscall"
@@ -15,111 +13,131 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// asHolder in the environment makes this program a process that holds a lock, and does nothing
-// else.
-const asHolder = "PEERS_HOLDER"
+// holderEnv is the environment variable that turns this program into a child process that only
+// holds a lock. Its value is a JSON-encoded holderConfig.
+const holderEnv = "PEERS_HOLDER"
 
-// An order says which lock that process holds. It reads the order from its standard input.
-type order struct {
-	Peer    string
-	Servers addresses
+type holderConfig struct {
+	Backends backends
+	Peer     int // an index into peersOf(Backends)
 }
 
-// crash measures after how many seconds a waiting client gets the lock of a process that was
-// killed. All peers wait at the same time.
-func crash(ctx context.Context, all []peer) error {
-	cells := make([]string, 1+len(all))
-	cells[0] = fmt.Sprintf("seconds until the lock of a killed process is free, with a TTL of %v", ttl())
-	group, ctx := errgroup.WithContext(ctx)
-	for i, p := range all {
-		group.Go(func() error {
-			took, err := crashOf(ctx, p)
-			cells[1+i] = fmt.Sprintf("%.1f", took.Seconds())
+// crash measures how long a waiter takes to acquire a lock after its holder is killed. The peers
+// run concurrently, since they do little but wait.
+func crash(ctx context.Context, peers []peer, b backends) error {
+	seconds := make([]float64, len(peers))
+	g, ctx := errgroup.WithContext(ctx)
+	for i, p := range peers {
+		g.Go(func() error {
+			took, err := killHolder(ctx, p, b)
 			if err != nil {
-				return fmt.Errorf("%s: %w", p.name, err)
+				return fmt.Errorf("killed holder: %v: %w", p, err)
 			}
+			seconds[i] = took.Seconds()
 			return nil
 		})
 	}
-	if err := group.Wait(); err != nil {
+	if err := g.Wait(); err != nil {
 		return err
 	}
-	row(cells...)
+	t := table{
+		title: "Time until a killed holder's lock is free, in seconds (lower is better)",
+		note: fmt.Sprintf("The holder gets SIGKILL halfway between two renewals, when %v of the %v TTL remains. Its kernel closes its connections, which would not happen if the host failed. One sample.",
+			ttl()-renewal()/2, ttl()),
+		peers: peers,
+	}
+	t.add("seconds", "%.1f", seconds)
+	t.print()
 	return nil
 }
 
-func crashOf(ctx context.Context, p peer) (took time.Duration, err error) {
-	program, err := os.Executable()
+// killHolder starts a process that holds a lock, kills it, and times a waiter from that moment.
+func killHolder(ctx context.Context, p peer, b backends) (time.Duration, error) {
+	clients, err := p.open(ctx, 1)
 	if err != nil {
 		return 0, err
 	}
-	holder := exec.CommandContext(ctx, program, os.Args[1:]...)
-	holder.Env = append(os.Environ(), asHolder+"=1")
-	holder.Stderr = os.Stderr
-	in, err := holder.StdinPipe()
+	defer closeAll(clients)
+	holder, err := startHolder(ctx, holderConfig{b, p.id})
 	if err != nil {
-		return 0, err
-	}
-	out, err := holder.StdoutPipe()
-	if err != nil {
-		return 0, err
-	}
-	dieWithParent(holder, syscall.SIGKILL)
-	if err := holder.Start(); err != nil {
-		return 0, err
+		return 0, fmt.Errorf("start holder: %w", err)
 	}
 	defer holder.Wait()
 	defer holder.Process.Kill()
-	if err := json.NewEncoder(in).Encode(order{p.name, p.servers}); err != nil {
+
+	var killed, acquired time.Time
+	g, ctx := errgroup.WithContext(ctx)
+	g.Go(func() error {
+		if err := sleep(ctx, renewal()*3/2); err != nil {
+			return err
+		}
+		killed = time.Now()
+		return holder.Process.Kill()
+	})
+	g.Go(func() error {
+		l := clients[0].newLock(p.key("crash"))
+		if err := l.acquire(ctx); err != nil {
+			return fmt.Errorf("acquire: %w", err)
+		}
+		acquired = time.Now()
+		return l.release(ctx)
+	})
+	if err := g.Wait(); err != nil {
 		return 0, err
 	}
-	if _, err := bufio.NewReader(out).ReadString('\n'); err != nil { // until it has the lock
-		return 0, err
+	if acquired.Before(killed) {
+		return 0, errTwoHolders
 	}
-	clients, closeAll, err := p.open(ctx, 1)
-	defer closeAll()
-	if err != nil {
-		return 0, err
-	}
-	acquired := make(chan error, 1)
-	go func() { acquired <- clients[0].newLock("crash").acquire(ctx) }()
-	sleep(ctx, ttl()/2) // between two renewals
-	select {
-	case err := <-acquired:
-		return 0, errors.Join(errors.New("two clients hold the lock at the same time"), err)
-	default:
-	}
-	killed := time.Now()
-	holder.Process.Kill()
-	err = <-acquired
-	return time.Since(killed), err
+	return acquired.Sub(killed), nil
 }
 
-// hold holds a lock until its standard input ends.
+// startHolder starts a child process and returns once it holds the lock.
+func startHolder(ctx context.Context, config holderConfig) (*exec.Cmd, error) {
+	program, err := os.Executable()
+	if err != nil {
+		return nil, err
+	}
+	encoded, err := json.Marshal(config)
+	if err != nil {
+		return nil, err
+	}
+	cmd := exec.CommandContext(ctx, program, os.Args[1:]...)
+	cmd.Env = append(os.Environ(), holderEnv+"="+string(encoded))
+	cmd.Stderr = os.Stderr
+	stdout, err := cmd.StdoutPipe()
+	if err != nil {
+		return nil, err
+	}
+	dieWithParent(cmd, syscall.SIGKILL)
+	if err := cmd.Start(); err != nil {
+		return nil, err
+	}
+	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil {
+		cmd.Process.Kill()
+		cmd.Wait()
+		return nil, err
+	}
+	return cmd, nil
+}
+
+// hold runs in the child process. It acquires the lock, prints a line, and holds the lock until the
+// process is killed or the context is done.
 func hold(ctx context.Context) error {
-	var o order
-	if err := json.NewDecoder(os.Stdin).Decode(&o); err != nil {
+	var config holderConfig
+	if err := json.Unmarshal([]byte(os.Getenv(holderEnv)), &config); err != nil {
+		return fmt.Errorf("%s: %w", holderEnv, err)
+	}
+	p := peersOf(config.Backends)[config.Peer]
+	clients, err := p.open(ctx, 1)
+	if err != nil {
 		return err
 	}
-	for _, p := range peersOf(o.Servers) {
-		if p.name != o.Peer {
-			continue
-		}
-		clients, closeAll, err := p.open(ctx, 1)
-		defer closeAll()
-		if err != nil {
-			return err
-		}
-		ctx, cancel := context.WithCancel(ctx)
-		defer cancel()
-		group, ctx := errgroup.WithContext(ctx)
-		if err := keep(ctx, group, clients[0].newLock("crash")); err != nil {
-			return err
-		}
-		fmt.Println("held")
-		io.Copy(io.Discard, os.Stdin)
-		cancel()
-		return group.Wait()
+	defer closeAll(clients)
+	g, ctx := errgroup.WithContext(ctx)
+	if err := keep(ctx, g, clients[0].newLock(p.key("crash"))); err != nil {
+		return err
 	}
-	return fmt.Errorf("no peer %q", o.Peer)
+	fmt.Println("held")
+	<-ctx.Done()
+	return g.Wait()
 }

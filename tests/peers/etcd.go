@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync/atomic"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -13,64 +14,90 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-func openLocker(address string) func(context.Context) (*client, error) {
-	return func(ctx context.Context) (*client, error) {
-		config, sent := etcdConfig(address)
-		c, err := locker.NewFromConfig(context.WithoutCancel(ctx), config, int64(ttl().Seconds()))
-		if err != nil {
-			return nil, err
-		}
-		newLock := func(wait func(ctx context.Context, name string) locker.Report) func(string) lock {
-			return func(name string) lock {
-				var r locker.Report
-				return lock{
-					acquire: func(ctx context.Context) error { r = wait(ctx, name); return r.Err },
-					release: func(context.Context) error { return r.Unlock() },
-				}
-			}
-		}
-		return &client{
-			newLock:     newLock(func(ctx context.Context, name string) locker.Report { return c.LockWait(ctx, name, "peers", nil) }),
-			newReadLock: newLock(func(ctx context.Context, name string) locker.Report { return c.ReadLock(name).LockWait(ctx, "peers") }),
-			requests:    sent.messages.Load,
-			close:       func() { c.Close() },
-		}, nil
+const etcdModule = "go.etcd.io/etcd/client/v3"
+
+func lockerPeer(b backend) peer {
+	return peer{
+		library: "locker",
+		modules: []string{"github.com/PumpkinSeed/locker", etcdModule},
+		settings: fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; gRPC keepalive ping after %v idle",
+			ttl(), renewal(), locker.Config(b.Addrs, 0).DialKeepAliveTime),
+		shared:  true,
+		server:  b,
+		connect: func(ctx context.Context) (*client, error) { return openLocker(ctx, b.Addrs) },
 	}
 }
 
-// openMutex opens a session, which all locks of the client share.
-func openMutex(address string) func(context.Context) (*client, error) {
-	return func(ctx context.Context) (*client, error) {
-		config, sent := etcdConfig(address)
-		cli, err := clientv3.New(config)
-		if err != nil {
-			return nil, err
+func openLocker(ctx context.Context, endpoints []string) (*client, error) {
+	config, sent := etcdConfig(endpoints)
+	c, err := locker.NewFromConfig(ctx, config, int64(ttl().Seconds()))
+	if err != nil {
+		return nil, err
+	}
+	newLock := func(wait func(context.Context) locker.Report) lock {
+		var r locker.Report
+		return lock{
+			acquire: func(ctx context.Context) error { r = wait(ctx); return r.Err },
+			release: func(context.Context) error { return r.Unlock() },
 		}
-		session, err := concurrency.NewSession(cli, concurrency.WithTTL(int(ttl().Seconds())))
-		if err != nil {
-			return nil, errors.Join(err, cli.Close())
-		}
-		return &client{
-			newLock: func(name string) lock {
-				m := concurrency.NewMutex(session, "mutex/"+name)
-				return lock{acquire: m.Lock, release: m.Unlock}
-			},
-			requests: sent.messages.Load,
-			close:    func() { session.Close(); cli.Close() },
-		}, nil
+	}
+	return &client{
+		newLock: func(name string) lock {
+			return newLock(func(ctx context.Context) locker.Report { return c.LockWait(ctx, name, "peers", nil) })
+		},
+		newReadLock: func(name string) lock {
+			return newLock(func(ctx context.Context) locker.Report { return c.ReadLock(name).LockWait(ctx, "peers") })
+		},
+		requests: sent.messages.Load,
+		close:    func() { c.Close() },
+	}, nil
+}
+
+func mutexPeer(b backend) peer {
+	return peer{
+		library:  "etcd's `Mutex`",
+		modules:  []string{etcdModule},
+		settings: fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; one session per client", ttl(), renewal()),
+		server:   b,
+		connect:  func(ctx context.Context) (*client, error) { return openMutex(ctx, b.Addrs) },
 	}
 }
 
-func etcdConfig(address string) (clientv3.Config, *counter) {
+// openMutex creates one session for all of the client's locks, so that no acquisition pays for a
+// lease grant.
+func openMutex(ctx context.Context, endpoints []string) (*client, error) {
+	config, sent := etcdConfig(endpoints)
+	// A canceled Mutex.Lock cleans up under the client's context, and would block forever if Ctrl-C
+	// has already stopped etcd.
+	config.Context = ctx
+	cli, err := clientv3.New(config)
+	if err != nil {
+		return nil, err
+	}
+	session, err := concurrency.NewSession(cli, concurrency.WithTTL(int(ttl().Seconds())))
+	if err != nil {
+		return nil, errors.Join(err, cli.Close())
+	}
+	return &client{
+		newLock: func(name string) lock {
+			m := concurrency.NewMutex(session, name)
+			return lock{acquire: m.Lock, release: m.Unlock}
+		},
+		requests: sent.messages.Load,
+		close:    func() { session.Close(); cli.Close() },
+	}, nil
+}
+
+func etcdConfig(endpoints []string) (clientv3.Config, *counter) {
 	sent := new(counter)
 	return clientv3.Config{
-		Endpoints:   []string{address},
-		Logger:      clientv3.NewCtxClient(context.Background()).GetLogger(), // discards all
+		Endpoints:   endpoints,
+		Logger:      clientv3.NewCtxClient(context.Background()).GetLogger(), // a no-op logger
 		DialOptions: []grpc.DialOption{grpc.WithStatsHandler(sent)},
 	}, sent
 }
 
-// A counter counts the messages that an etcd client sends.
+// A counter counts the gRPC messages that an etcd client sends, including those on streams.
 type counter struct{ messages atomic.Int64 }
 
 func (c *counter) HandleRPC(_ context.Context, s stats.RPCStats) {

@@ -1,10 +1,9 @@
-// Command peers compares locker with other locks: etcd's Mutex, redsync, redislock and PostgreSQL's
-// advisory locks. README.md has the servers that it needs.
+// Command peers benchmarks locker against other distributed locks on etcd, Redis and PostgreSQL.
 //
 //	go run -C tests/peers . [-quick] [-user NAME] [-within TIME]
 //
-// It starts each server that it finds in PATH, and ends it. The output is a table for
-// docs/performance.md.
+// It starts its own servers, prints the settings and results as Markdown tables for
+// docs/performance.md, and stops the servers. See README.md for the programs it needs.
 package main
 
 import (
@@ -14,7 +13,6 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
-	"strings"
 	"syscall"
 	"time"
 
@@ -22,28 +20,35 @@ import (
 )
 
 var (
-	quick  = flag.Bool("quick", false, "measure so briefly that the figures only show that the benchmark works")
-	user   = flag.String("user", "nobody", "the system user for postgres, which refuses to run as root")
-	within = flag.Duration("within", 10*time.Minute, "end after this time")
+	quick  = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
+	user   = flag.String("user", "nobody", "system user that runs PostgreSQL when this program runs as root")
+	within = flag.Duration("within", 15*time.Minute, "fail if the run takes longer than this")
 )
 
-// ttl is the time after which a lock becomes free if its holder has died.
-func ttl() time.Duration {
+// fullOrQuick returns the value for a full run, or the one for -quick.
+func fullOrQuick[T any](full, short T) T {
 	if *quick {
-		return 3 * time.Second
+		return short
 	}
-	return 15 * time.Second
+	return full
 }
+
+// ttl is how long a lock survives without being renewed.
+func ttl() time.Duration { return fullOrQuick(15*time.Second, 3*time.Second) }
+
+// renewal is the interval at which held locks are renewed. Both etcd clients hard-code a third of
+// the TTL, so the Redis clients use the same.
+func renewal() time.Duration { return ttl() / 3 }
 
 func main() {
 	flag.Parse()
-	logging.Disable() // go-redis logs each attempt to connect
+	logging.Disable() // go-redis logs every failed dial while a server is starting
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	ctx, cancel := context.WithTimeoutCause(ctx, *within, fmt.Errorf("not done within %v", *within))
+	ctx, cancel := context.WithTimeoutCause(ctx, *within, fmt.Errorf("timed out after %v", *within))
 	defer cancel()
 	run := compare
-	if os.Getenv(asHolder) != "" {
+	if os.Getenv(holderEnv) != "" {
 		run = hold
 	}
 	if err := run(ctx); err != nil {
@@ -52,49 +57,40 @@ func main() {
 	}
 }
 
-// compare starts the servers, prints the table, and ends the servers.
+// compare starts the servers, runs every measurement and stops the servers.
 func compare(ctx context.Context) (err error) {
 	var s servers
-	defer func() { err = errors.Join(err, s.stop()) }()
+	defer func() {
+		if ctx.Err() != nil {
+			err = context.Cause(ctx) // any other error is only a consequence
+		}
+		err = errors.Join(err, s.stop())
+	}()
 	if err := s.start(ctx); err != nil {
-		return orCause(ctx, err)
+		return err
 	}
-	all := peersOf(s.addresses)
-	names := []string{""}
-	for _, p := range all {
-		names = append(names, p.name)
-	}
-	row(names...)
-	fmt.Println(strings.Repeat("|---", len(names)) + "|")
-	for _, measure := range []func(context.Context, []peer) error{pairs, handOver, turns, reads, rest, crash} {
-		if err := measure(ctx, all); err != nil {
-			return orCause(ctx, err)
+	peers := peersOf(s.backends)
+	printSettings(peers)
+	for _, measure := range []func(context.Context, []peer) error{
+		pairs, reads, handoff, contention, idle,
+		func(ctx context.Context, peers []peer) error { return crash(ctx, peers, s.backends) },
+	} {
+		// Let the servers finish starting up, or cleaning up after the previous clients.
+		if err := sleep(ctx, fullOrQuick(time.Second, 0)); err != nil {
+			return err
+		}
+		if err := measure(ctx, peers); err != nil {
+			return err
 		}
 	}
-	fmt.Printf("\n%s.\n", strings.Join(s.versions, ", "))
 	return nil
 }
 
-// orCause returns why ctx has ended, or err if it has not.
-func orCause(ctx context.Context, err error) error {
-	if ctx.Err() != nil {
-		return context.Cause(ctx)
+// sleep waits for d, or returns the context's error if the context is done first.
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
 	}
-	return err
-}
-
-func row(cells ...string) { fmt.Println("| " + strings.Join(cells, " | ") + " |") }
-
-// ratios prints a line of figures as multiples of the first one, which is locker's. A peer without
-// a figure has 0.
-func ratios(name string, figures []float64) {
-	cells := []string{name}
-	for _, f := range figures {
-		cell := "–"
-		if f > 0 {
-			cell = fmt.Sprintf("%.2g", f/figures[0])
-		}
-		cells = append(cells, cell)
-	}
-	row(cells...)
+	return ctx.Err()
 }

@@ -3,56 +3,102 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
+	"sync"
+	"time"
 )
 
-// A peer is a way to lock.
+// maxGoroutines is the most goroutines that use one client at a time. Connection pools have the
+// same size, so that no goroutine waits for a connection.
+const maxGoroutines = 256
+
+// fastRetry is the short retry interval that polling clients use in addition to their usual one.
+const fastRetry = 10 * time.Millisecond
+
+// A peer is a lock library configured for one server. Each peer is a row in the result tables.
 type peer struct {
-	name    string
-	servers addresses // of all peers
-	connect func(context.Context) (*client, error)
+	library  string
+	modules  []string // the Go modules whose versions are reported
+	settings string   // everything but the retry interval
+	retry    string   // the retry interval; empty if the server notifies waiters
+	shared   bool     // whether the library has shared locks
+	server   backend
+	connect  func(context.Context) (*client, error)
+
+	id int // the index in the result of peersOf
 }
 
-// A client is what one process has: a connection or several, which all its goroutines share.
+// A client is the connection or pool that all goroutines of one process would share.
 type client struct {
-	newLock     func(name string) lock // for one goroutine
-	newReadLock func(name string) lock // for one goroutine; nil if the peer has no shared locks
-	requests    func() int64           // how many the client has sent so far
+	newLock     func(name string) lock
+	newReadLock func(name string) lock // nil unless the peer has shared locks
+	requests    func() int64           // the number of requests sent so far
 	close       func()
 }
 
-// A lock can be acquired again after its release.
+// A lock is a reusable handle for one goroutine.
 type lock struct {
-	acquire func(context.Context) error // waits while other clients have the lock
+	// acquire blocks until the lock is held. The context must not be canceled before the lock is
+	// released, because some libraries tie the lock to it.
+	acquire func(context.Context) error
 	release func(context.Context) error
-	renew   func(context.Context) error // for another TTL; nil if the client does that itself
+	renew   func(context.Context) error // nil if the lock needs no renewal by the caller
 }
 
-// peersOf returns the peers whose servers run. The first one is locker.
-func peersOf(a addresses) []peer {
-	all := []peer{{"locker", a, openLocker(a.Etcd)}, {"etcd's `Mutex`", a, openMutex(a.Etcd)}}
-	if a.Redis != "" {
-		all = append(all, peer{"redsync", a, openRedsync(a.Redis)}, peer{"redislock", a, openRedislock(a.Redis)},
-			peer{"redsync, fsync each second", a, openRedsync(a.RedisEachSecond)})
+// peersOf returns the peers whose servers are running.
+func peersOf(b backends) []peer {
+	peers := []peer{
+		lockerPeer(b.Etcd),
+		mutexPeer(b.Etcd),
+		redsyncPeer(b.Redis, 0),
+		redsyncPeer(b.Redis, fastRetry),
+		redislockPeer(b.Redis, redislockRetry),
+		redislockPeer(b.Redis, fastRetry),
+		redsyncPeer(b.RedisEverySec, fastRetry),
+		redislockPeer(b.RedisEverySec, fastRetry),
+		advisoryPeer(b.Postgres),
 	}
-	if a.Postgres != "" {
-		all = append(all, peer{"advisory lock of PostgreSQL", a, openAdvisory(a.Postgres)})
+	peers = filter(peers, func(p peer) bool { return p.server.Addrs != nil })
+	for i := range peers {
+		peers[i].id = i
 	}
-	return all
+	return peers
 }
 
-// open connects a number of clients. The caller must call close, even after an error.
-func (p peer) open(ctx context.Context, number int) (clients []*client, close func(), err error) {
-	close = func() {
-		for _, c := range clients {
-			c.close()
-		}
+// filter returns a new slice of the peers for which keep returns true.
+func filter(peers []peer, keep func(peer) bool) []peer {
+	return slices.DeleteFunc(slices.Clone(peers), func(p peer) bool { return !keep(p) })
+}
+
+func (p peer) String() string {
+	if p.retry == "" {
+		return fmt.Sprintf("%s (%s)", p.library, p.server.Name)
 	}
-	for range number {
+	return fmt.Sprintf("%s (%s, retry %s)", p.library, p.server.Name, p.retry)
+}
+
+// key returns a lock name that no other peer on the same server uses.
+func (p peer) key(name string) string { return fmt.Sprintf("%02d/%s", p.id, name) }
+
+// open connects n clients, which the caller must pass to closeAll.
+func (p peer) open(ctx context.Context, n int) ([]*client, error) {
+	var clients []*client
+	for range n {
 		c, err := p.connect(ctx)
 		if err != nil {
-			return clients, close, fmt.Errorf("%s: %w", p.name, err)
+			closeAll(clients)
+			return nil, fmt.Errorf("connect: %w", err)
 		}
 		clients = append(clients, c)
 	}
-	return clients, close, nil
+	return clients, nil
+}
+
+// closeAll closes clients concurrently, because each may wait for a timeout if its server is gone.
+func closeAll(groups ...[]*client) {
+	var wg sync.WaitGroup
+	for _, c := range slices.Concat(groups...) {
+		wg.Go(c.close)
+	}
+	wg.Wait()
 }

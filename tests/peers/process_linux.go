@@ -5,8 +5,8 @@ import (
 	"syscall"
 )
 
-// dieWithParent makes the kernel send a signal to the process when this program ends, whatever the
-// way it ends. Ctrl-C in a terminal does not reach the process, because this program ends it.
+// dieWithParent has the kernel send sig to the process when this program exits, even if it crashes.
+// It also moves the process to a new process group, so that Ctrl-C leaves the shutdown to us.
 func dieWithParent(cmd *exec.Cmd, sig syscall.Signal) {
 	attributes(cmd).Pdeathsig, attributes(cmd).Setpgid = sig, true
 }

@@ -7,5 +7,5 @@ import (
 	"syscall"
 )
 
-// dieWithParent does nothing. The process outlives this program if that is killed with SIGKILL.
+// dieWithParent does nothing outside Linux, so the process survives if this program is killed.
 func dieWithParent(*exec.Cmd, syscall.Signal) {}

@@ -3,6 +3,8 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
+	"math"
 	"sync/atomic"
 	"time"
 
@@ -12,67 +14,85 @@ import (
 	"github.com/redis/go-redis/v9"
 )
 
-// openRedsync uses one server, as the README of redsync does, and its default pauses between two
-// tries. With several servers, each lock costs as many requests more.
-func openRedsync(url string) func(context.Context) (*client, error) {
-	return openRedis(url, func(c *redis.Client) func(string) lock {
-		r := redsync.New(goredis.NewPool(c))
-		return func(name string) lock {
-			m := r.NewMutex("redsync/"+name, redsync.WithExpiry(ttl()))
-			return lock{
-				acquire: func(ctx context.Context) error {
-					for {
-						err := m.LockContext(ctx)
-						if taken := new(redsync.ErrTaken); ctx.Err() != nil || !errors.As(err, &taken) {
-							return err
-						}
-					}
-				},
-				release: func(ctx context.Context) error { _, err := m.UnlockContext(ctx); return err },
-				renew:   func(ctx context.Context) error { _, err := m.ExtendContext(ctx); return err },
-			}
-		}
-	})
-}
+const goRedisModule = "github.com/redis/go-redis/v9"
 
-// openRedislock tries again after 100 ms, as the examples of redislock do.
-func openRedislock(url string) func(context.Context) (*client, error) {
-	return openRedis(url, func(c *redis.Client) func(string) lock {
-		all, again := redislock.New(c), &redislock.Options{RetryStrategy: redislock.LinearBackoff(100 * time.Millisecond)}
-		return func(name string) lock {
-			var l *redislock.Lock
-			return lock{
-				acquire: func(ctx context.Context) (err error) {
-					for {
-						l, err = all.Obtain(ctx, "redislock/"+name, ttl(), again)
-						if ctx.Err() != nil || !errors.Is(err, context.DeadlineExceeded) { // Obtain waits for a TTL at most
-							return err
-						}
-					}
-				},
-				release: func(ctx context.Context) error { return l.Release(ctx) },
-				renew:   func(ctx context.Context) error { return l.Refresh(ctx, ttl(), nil) },
-			}
-		}
-	})
-}
+// redislockRetry is the shortest retry interval in redislock's examples. By default, redislock does
+// not retry at all.
+const redislockRetry = 100 * time.Millisecond
 
-func openRedis(url string, newLocks func(*redis.Client) func(string) lock) func(context.Context) (*client, error) {
-	return func(ctx context.Context) (*client, error) {
-		options, err := redis.ParseURL(url)
-		if err != nil {
-			return nil, err
-		}
-		c, sent := redis.NewClient(options), new(commands)
-		c.AddHook(sent)
-		if err := c.Ping(ctx).Err(); err != nil {
-			return nil, errors.Join(err, c.Close())
-		}
-		return &client{newLock: newLocks(c), requests: sent.Load, close: func() { c.Close() }}, nil
+// redsyncPeer uses a single server, as redsync's README does. A zero retry selects redsync's
+// default, a random delay.
+func redsyncPeer(b backend, retry time.Duration) peer {
+	options := []redsync.Option{redsync.WithExpiry(ttl()), redsync.WithTries(math.MaxInt)}
+	interval := "50–250ms (default)"
+	if retry > 0 {
+		options, interval = append(options, redsync.WithRetryDelay(retry)), retry.String()
+	}
+	return peer{
+		library:  "redsync",
+		modules:  []string{"github.com/go-redsync/redsync/v4", goRedisModule},
+		settings: pollingSettings(),
+		retry:    interval,
+		server:   b,
+		connect: func(ctx context.Context) (*client, error) {
+			return openGoRedis(ctx, b.Addrs[0], func(c *redis.Client) func(string) lock {
+				r := redsync.New(goredis.NewPool(c))
+				return func(name string) lock {
+					m := r.NewMutex(name, options...)
+					return lock{
+						acquire: m.LockContext,
+						release: func(ctx context.Context) error { _, err := m.UnlockContext(ctx); return err },
+						renew:   func(ctx context.Context) error { _, err := m.ExtendContext(ctx); return err },
+					}
+				}
+			})
+		},
 	}
 }
 
-// commands counts the commands that a client of Redis sends.
+func redislockPeer(b backend, retry time.Duration) peer {
+	options := &redislock.Options{RetryStrategy: redislock.LinearBackoff(retry)}
+	return peer{
+		library:  "redislock",
+		modules:  []string{"github.com/bsm/redislock", goRedisModule},
+		settings: pollingSettings(),
+		retry:    retry.String(),
+		server:   b,
+		connect: func(ctx context.Context) (*client, error) {
+			return openGoRedis(ctx, b.Addrs[0], func(c *redis.Client) func(string) lock {
+				r := redislock.New(c)
+				return func(name string) lock {
+					var l *redislock.Lock
+					return lock{
+						acquire: func(ctx context.Context) (err error) {
+							// Obtain retries until the context's deadline, which -within sets.
+							l, err = r.Obtain(ctx, name, ttl(), options)
+							return err
+						},
+						release: func(ctx context.Context) error { return l.Release(ctx) },
+						renew:   func(ctx context.Context) error { return l.Refresh(ctx, ttl(), nil) },
+					}
+				}
+			})
+		},
+	}
+}
+
+func pollingSettings() string {
+	return fmt.Sprintf("TTL %v, renewed by the caller every %v; unlimited retries; pool of up to %d connections",
+		ttl(), renewal(), maxGoroutines)
+}
+
+func openGoRedis(ctx context.Context, addr string, newLocks func(*redis.Client) func(string) lock) (*client, error) {
+	c, sent := redis.NewClient(&redis.Options{Addr: addr, PoolSize: maxGoroutines}), new(commands)
+	c.AddHook(sent)
+	if err := c.Ping(ctx).Err(); err != nil {
+		return nil, errors.Join(err, c.Close())
+	}
+	return &client{newLock: newLocks(c), requests: sent.Load, close: func() { c.Close() }}, nil
+}
+
+// commands counts the commands that a go-redis client sends.
 type commands struct{ atomic.Int64 }
 
 func (c *commands) DialHook(next redis.DialHook) redis.DialHook {

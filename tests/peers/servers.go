@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -20,139 +21,166 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// startTimeout bounds the start of a server on a busy machine, and its end.
-const startTimeout = 30 * time.Second
+// serverTimeout limits how long a server may take to start or stop on a busy machine.
+const serverTimeout = 30 * time.Second
 
-// mostGoroutines is how many locks one client has at a time. For PostgreSQL, it is also the number
-// of its connections.
-const mostGoroutines = 256
+// Redis's appendfsync modes. With everysec, a crash can lose the locks of the last second.
+const (
+	fsyncAlways   = "always"
+	fsyncEverySec = "everysec"
+)
 
-// addresses says where the servers listen. An address is empty if the server was not found.
-type addresses struct{ Etcd, Redis, RedisEachSecond, Postgres string }
+// A backend describes a running server or cluster. It is zero if the server is not installed.
+type backend struct {
+	Name, Version, Settings string
+	Addrs                   []string
+}
 
-// servers are the servers that this program has started. All of them keep data after a crash.
+type backends struct{ Etcd, Redis, RedisEverySec, Postgres backend }
+
+// servers owns the processes and directories behind the backends.
 type servers struct {
-	addresses
-	versions []string
+	backends
 
-	etcd      *etcdtest.Cluster
+	clusters  []*etcdtest.Cluster
 	processes []*process
 	dirs      []string
 }
 
-// start starts all servers that are in PATH, and etcd in any case. After an error, the caller must
-// call stop, too.
-func (s *servers) start(ctx context.Context) error {
-	if err := s.startEtcd(ctx); err != nil {
-		return err
+// start starts etcd, and Redis and PostgreSQL if they are in PATH. The caller must call stop even
+// if start fails.
+func (s *servers) start(ctx context.Context) (err error) {
+	if s.Etcd, err = s.startEtcd(ctx, 1); err != nil {
+		return fmt.Errorf("start etcd: %w", err)
 	}
-	if path, err := exec.LookPath("redis-server"); err != nil {
-		missing("redis-server", "redsync and redislock")
-	} else if err := s.startRedis(ctx, path); err != nil {
-		return err
+	if installed("redis-server") {
+		if s.Redis, err = s.startRedis(ctx, fsyncAlways); err != nil {
+			return fmt.Errorf("start Redis: %w", err)
+		}
+		if s.RedisEverySec, err = s.startRedis(ctx, fsyncEverySec); err != nil {
+			return fmt.Errorf("start Redis: %w", err)
+		}
 	}
-	initdb, err := exec.LookPath("initdb")
-	postgres, err2 := exec.LookPath("postgres")
-	if errors.Join(err, err2) != nil {
-		missing("postgres or initdb", "the advisory locks of PostgreSQL")
-		return nil
+	if installed("postgres") && installed("initdb") {
+		if s.Postgres, err = s.startPostgres(ctx); err != nil {
+			return fmt.Errorf("start PostgreSQL: %w", err)
+		}
 	}
-	return s.startPostgres(ctx, initdb, postgres)
+	return nil
 }
 
-func missing(program, peers string) {
-	fmt.Fprintf(os.Stderr, "%s is not in PATH, so the table does not have %s\n", program, peers)
+// installed reports whether a program is in PATH, and prints a warning if it is not.
+func installed(program string) bool {
+	_, err := exec.LookPath(program)
+	if err != nil {
+		fmt.Fprintf(os.Stderr, "peers: %s not found in PATH; skipping the locks that need it\n", program)
+	}
+	return err == nil
 }
 
-// startEtcd starts one member, because the other servers have no replicas either. If etcd is not in
-// PATH, it builds the version of the module tests.
-func (s *servers) startEtcd(ctx context.Context) (err error) {
-	options := etcdtest.Options{Members: 1}
+// startEtcd runs the etcd in PATH, or else builds the version that the tests module requires.
+func (s *servers) startEtcd(ctx context.Context, members int) (backend, error) {
+	options := etcdtest.Options{Members: members, Heartbeat: 100 * time.Millisecond, Election: time.Second}
 	if path, err := exec.LookPath("etcd"); err == nil {
 		options.Etcd = []string{path}
 	}
-	if s.etcd, err = etcdtest.Start(ctx, options); err != nil {
-		return err
+	cluster, err := etcdtest.Start(ctx, options)
+	if err != nil {
+		return backend{}, err
 	}
-	s.Etcd = s.etcd.Endpoints()[0]
-	config, _ := etcdConfig(s.Etcd)
+	s.clusters = append(s.clusters, cluster)
+	config, _ := etcdConfig(cluster.Endpoints())
 	cli, err := clientv3.New(config)
 	if err != nil {
-		return err
+		return backend{}, err
 	}
 	defer cli.Close()
-	status, err := cli.Status(ctx, s.Etcd)
-	if err == nil {
-		s.versions = append(s.versions, "etcd "+status.Version)
+	status, err := cli.Status(ctx, cluster.Endpoints()[0])
+	if err != nil {
+		return backend{}, err
 	}
-	return err
+	return backend{
+		Name:    "etcd, " + count(members, "member"),
+		Version: status.Version,
+		Settings: fmt.Sprintf("every write is fsynced by a quorum (%d of %d) before the response; heartbeat %v, election timeout %v",
+			members/2+1, members, options.Heartbeat, options.Election),
+		Addrs: cluster.Endpoints(),
+	}, nil
 }
 
-// startRedis starts two servers. The first one writes to the disk before it answers. The other one
-// writes each second, as the documentation of Redis suggests for most data, and may lose the locks
-// of that time.
-func (s *servers) startRedis(ctx context.Context, path string) (err error) {
-	if s.Redis, err = s.startRedisWith(ctx, path, "always"); err != nil {
-		return err
-	}
-	s.RedisEachSecond, err = s.startRedisWith(ctx, path, "everysec")
-	return errors.Join(err, s.addVersion(ctx, "Redis", path))
-}
+func redisName(fsync string) string { return "Redis, fsync " + fsync }
 
-func (s *servers) startRedisWith(ctx context.Context, path, fsync string) (url string, err error) {
+func (s *servers) startRedis(ctx context.Context, fsync string) (backend, error) {
+	version, err := versionOf(ctx, "redis-server")
+	if err != nil {
+		return backend{}, err
+	}
 	dir, err := s.newDir()
 	if err != nil {
-		return "", err
+		return backend{}, err
 	}
 	port, err := freePort()
 	if err != nil {
-		return "", err
+		return backend{}, err
 	}
-	url = "redis://127.0.0.1:" + port
-	return url, s.run(ctx, &process{
-		cmd: exec.Command(path, "--bind", "127.0.0.1", "--port", port, "--dir", dir, "--save", "", "--appendonly", "yes", "--appendfsync", fsync),
-		end: syscall.SIGTERM,
-	}, openRedislock(url))
+	settings := []string{"--appendonly", "yes", "--appendfsync", fsync}
+	b := backend{
+		Name:     redisName(fsync),
+		Version:  version,
+		Settings: "`" + strings.Join(settings, " ") + "`; no snapshots; no replicas",
+		Addrs:    []string{"127.0.0.1:" + port},
+	}
+	cmd := exec.Command("redis-server", append(settings, "--save", "", "--bind", "127.0.0.1", "--port", port, "--dir", dir)...)
+	return b, s.run(ctx, cmd, syscall.SIGTERM, redislockPeer(b, redislockRetry))
 }
 
-func (s *servers) startPostgres(ctx context.Context, initdb, postgres string) error {
+func (s *servers) startPostgres(ctx context.Context) (backend, error) {
+	version, err := versionOf(ctx, "postgres")
+	if err != nil {
+		return backend{}, err
+	}
 	dir, err := s.newDir()
 	if err != nil {
-		return err
+		return backend{}, err
 	}
-	as, err := notRoot(*user)
+	cred, err := unprivileged(*user)
 	if err != nil {
-		return err
+		return backend{}, fmt.Errorf("-user %s: %w", *user, err)
 	}
-	if as != nil {
-		if err := os.Chown(dir, int(as.Uid), int(as.Gid)); err != nil {
-			return err
+	if cred != nil {
+		if err := os.Chown(dir, int(cred.Uid), int(cred.Gid)); err != nil {
+			return backend{}, err
 		}
 	}
 	data := filepath.Join(dir, "data")
-	create := exec.CommandContext(ctx, initdb, "--pgdata", data, "--username", "peers", "--auth", "trust", "--no-locale", "--encoding", "UTF8")
-	create.Dir = dir
-	runAs(create, as)
-	if out, err := create.CombinedOutput(); err != nil {
-		return fmt.Errorf("%s: %w\n%s", initdb, err, out)
+	initdb := exec.CommandContext(ctx, "initdb", "--pgdata", data, "--username", "peers", "--auth", "trust", "--no-locale", "--encoding", "UTF8")
+	initdb.Dir, attributes(initdb).Credential = dir, cred
+	if out, err := initdb.CombinedOutput(); err != nil {
+		return backend{}, fmt.Errorf("initdb: %w\n%s", err, out)
 	}
 	port, err := freePort()
 	if err != nil {
-		return err
+		return backend{}, err
 	}
-	s.Postgres = "postgres://peers@127.0.0.1:" + port + "/postgres"
-	server := exec.Command(postgres, "-D", data, "-h", "127.0.0.1", "-p", port, "-k", "", "-c", fmt.Sprint("max_connections=", 3*mostGoroutines))
-	server.Dir = dir
-	runAs(server, as)
-	err = s.run(ctx, &process{cmd: server, end: syscall.SIGINT}, openAdvisory(s.Postgres))
-	return errors.Join(err, s.addVersion(ctx, "PostgreSQL", postgres))
+	setting := fmt.Sprint("max_connections=", 3*maxGoroutines)
+	b := backend{
+		Name:     "PostgreSQL, in memory",
+		Version:  version,
+		Settings: "`" + setting + "`; no replicas; advisory locks live in memory and are never written to disk",
+		Addrs:    []string{"postgres://peers@127.0.0.1:" + port + "/postgres"},
+	}
+	cmd := exec.Command("postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", "", "-c", setting)
+	cmd.Dir, attributes(cmd).Credential = dir, cred
+	return b, s.run(ctx, cmd, syscall.SIGINT, advisoryPeer(b))
 }
 
-// addVersion notes the version that a server reports.
-func (s *servers) addVersion(ctx context.Context, name, path string) error {
-	out, err := exec.CommandContext(ctx, path, "--version").Output()
-	s.versions = append(s.versions, name+" "+regexp.MustCompile(`\d+(\.\d+)+`).FindString(string(out)))
-	return err
+// versionOf returns the version number that a program prints for --version.
+func versionOf(ctx context.Context, program string) (string, error) {
+	out, err := exec.CommandContext(ctx, program, "--version").Output()
+	if err != nil {
+		return "", fmt.Errorf("%s --version: %w", program, err)
+	}
+	return regexp.MustCompile(`\d+(\.\d+)+`).FindString(string(out)), nil
 }
 
 func (s *servers) newDir() (string, error) {
@@ -163,7 +191,7 @@ func (s *servers) newDir() (string, error) {
 	return dir, err
 }
 
-// freePort returns a port that no program uses now.
+// freePort returns a loopback port that is currently unused.
 func freePort() (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -174,30 +202,31 @@ func freePort() (string, error) {
 	return port, err
 }
 
-// A process is a server.
+// A process is a running Redis or PostgreSQL server.
 type process struct {
-	cmd    *exec.Cmd
-	end    syscall.Signal // ends it
-	log    bytes.Buffer   // valid when the process has exited
-	exited chan struct{}
+	cmd      *exec.Cmd
+	shutdown syscall.Signal
+	log      bytes.Buffer // safe to read once exited is closed
+	exited   chan struct{}
 }
 
-// run starts a server, and waits until connect succeeds.
-func (s *servers) run(ctx context.Context, p *process, connect func(context.Context) (*client, error)) error {
-	p.cmd.Stdout, p.cmd.Stderr, p.exited = &p.log, &p.log, make(chan struct{})
-	dieWithParent(p.cmd, p.end)
-	if err := p.cmd.Start(); err != nil {
+// run starts a server and blocks until probe can connect to it.
+func (s *servers) run(ctx context.Context, cmd *exec.Cmd, shutdown syscall.Signal, probe peer) error {
+	p := &process{cmd: cmd, shutdown: shutdown, exited: make(chan struct{})}
+	cmd.Stdout, cmd.Stderr = &p.log, &p.log
+	dieWithParent(cmd, shutdown)
+	if err := cmd.Start(); err != nil {
 		return err
 	}
-	go func() { // ends with the process, which stop ends
+	go func() { // stop waits for this goroutine
 		defer close(p.exited)
-		p.cmd.Wait()
+		cmd.Wait()
 	}()
 	s.processes = append(s.processes, p)
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	ctx, cancel := context.WithTimeout(ctx, serverTimeout)
 	defer cancel()
 	for {
-		c, err := connect(ctx)
+		c, err := probe.connect(ctx)
 		if err == nil {
 			c.close()
 			return nil
@@ -205,26 +234,26 @@ func (s *servers) run(ctx context.Context, p *process, connect func(context.Cont
 		select {
 		case <-time.After(100 * time.Millisecond):
 		case <-p.exited:
-			return fmt.Errorf("%s has ended: %s\n%s", p.cmd.Path, p.cmd.ProcessState, p.log.Bytes())
+			return fmt.Errorf("%s exited: %s\n%s", cmd.Path, cmd.ProcessState, p.log.Bytes())
 		case <-ctx.Done():
-			return fmt.Errorf("%s does not answer: %w", p.cmd.Path, err)
+			return fmt.Errorf("%s is not responding: %w", cmd.Path, err)
 		}
 	}
 }
 
-// stop ends all servers, and removes their files.
+// stop shuts down all servers, waits for them to exit and removes their data.
 func (s *servers) stop() error {
 	var errs []error
-	if s.etcd != nil {
-		errs = append(errs, s.etcd.Close())
+	for _, c := range s.clusters {
+		errs = append(errs, c.Close())
 	}
 	for _, p := range s.processes {
-		p.cmd.Process.Signal(p.end)
+		p.cmd.Process.Signal(p.shutdown)
 	}
 	for _, p := range s.processes {
 		select {
 		case <-p.exited:
-		case <-time.After(startTimeout):
+		case <-time.After(serverTimeout):
 			p.cmd.Process.Kill()
 			<-p.exited
 		}
@@ -235,14 +264,15 @@ func (s *servers) stop() error {
 	return errors.Join(errs...)
 }
 
-// notRoot returns the user with this name if this program runs as root, and otherwise nil.
-func notRoot(name string) (*syscall.Credential, error) {
+// unprivileged returns the named user's credentials if this program runs as root, and nil if it
+// does not.
+func unprivileged(name string) (*syscall.Credential, error) {
 	if os.Getuid() != 0 {
 		return nil, nil
 	}
 	u, err := osuser.Lookup(name)
 	if err != nil {
-		return nil, fmt.Errorf("-user: %w", err)
+		return nil, err
 	}
 	uid, err := strconv.ParseUint(u.Uid, 10, 32)
 	if err != nil {
@@ -253,7 +283,7 @@ func notRoot(name string) (*syscall.Credential, error) {
 		return nil, err
 	}
 	if uid == 0 {
-		return nil, fmt.Errorf("-user %s: postgres refuses to run as root", name)
+		return nil, errors.New("PostgreSQL cannot run as root")
 	}
 	return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, nil
 }
@@ -264,6 +294,3 @@ func attributes(cmd *exec.Cmd) *syscall.SysProcAttr {
 	}
 	return cmd.SysProcAttr
 }
-
-// runAs makes a command run as a user, unless that is nil.
-func runAs(cmd *exec.Cmd, as *syscall.Credential) { attributes(cmd).Credential = as }

@@ -1,0 +1,121 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+func throughputRounds() int           { return fullOrQuick(5, 1) }
+func throughputWindow() time.Duration { return fullOrQuick(500*time.Millisecond, 80*time.Millisecond) }
+
+// pairs measures uncontended throughput.
+func pairs(ctx context.Context, peers []peer) error {
+	// Nothing is retried without contention, so keep one peer for each library and server.
+	peers = slices.CompactFunc(slices.Clone(peers), func(a, b peer) bool {
+		return a.library == b.library && a.server.Name == b.server.Name
+	})
+	t := table{
+		title: "Uncontended throughput, in acquire/release pairs per second (higher is better)",
+		note: fmt.Sprintf("The goroutines share one client, and each uses a different lock, so the retry interval doesn't apply. Median of %d × %v.",
+			throughputRounds(), throughputWindow()),
+		peers:     peers,
+		omitRetry: true,
+	}
+	for _, n := range []int{1, 16, maxGoroutines} {
+		rates, err := throughput(ctx, peers, 1, n, 0, func(p peer, c *client, i int) lock {
+			return c.newLock(p.key(fmt.Sprint("pairs/", i)))
+		})
+		if err != nil {
+			return fmt.Errorf("throughput: %w", err)
+		}
+		t.add(count(n, "goroutine"), "%.0f", rates)
+	}
+	t.print()
+	return nil
+}
+
+// reads measures the throughput of a shared lock. It covers both one client and many, because
+// readers that share a locker client can usually skip the request to etcd.
+func reads(ctx context.Context, peers []peer) error {
+	const readers, hold = 16, time.Millisecond
+	peers = filter(peers, func(p peer) bool { return p.shared })
+	t := table{
+		title: "Shared-lock throughput, in acquire/release pairs per second (higher is better)",
+		note: fmt.Sprintf("%d goroutines hold the same read lock for %v at a time, with no writers. Median of %d × %v.",
+			readers, hold, throughputRounds(), throughputWindow()),
+		peers:     peers,
+		omitRetry: true,
+	}
+	for _, n := range []int{1, readers} {
+		rates, err := throughput(ctx, peers, n, readers, hold, func(p peer, c *client, _ int) lock {
+			return c.newReadLock(p.key("reads"))
+		})
+		if err != nil {
+			return fmt.Errorf("shared locks: %w", err)
+		}
+		t.add(count(n, "client"), "%.0f", rates)
+	}
+	t.print()
+	return nil
+}
+
+// throughput returns each peer's median pairs per second, with the goroutines spread over the
+// clients. newLock returns the lock for goroutine i.
+func throughput(ctx context.Context, peers []peer, clients, goroutines int, hold time.Duration, newLock func(p peer, c *client, i int) lock) ([]float64, error) {
+	samples, err := interleave(ctx, peers, clients, throughputRounds(), func(p peer, cs []*client, round int) (float64, error) {
+		locks := make([]lock, goroutines)
+		for i := range locks {
+			locks[i] = newLock(p, cs[i%clients], i)
+		}
+		window := throughputWindow()
+		if round == 0 {
+			window /= 3
+		}
+		return cycle(ctx, locks, hold, window)
+	})
+	return percentiles(samples, 50), err
+}
+
+// cycle acquires and releases each lock in a loop and returns the total pairs per second. A short
+// ramp-up is not timed, which excludes costs such as a pool checking its idle connections. Each
+// goroutine times its own pairs, because under load they finish in waves that a shared window would
+// cut at an arbitrary point.
+func cycle(ctx context.Context, locks []lock, hold, window time.Duration) (float64, error) {
+	g, ctx := errgroup.WithContext(ctx)
+	// loop completes at least one pair, and returns the rate.
+	loop := func(l lock, until time.Time) (float64, error) {
+		start := time.Now()
+		for n := 1.0; ; n++ {
+			if err := l.acquire(ctx); err != nil {
+				return 0, fmt.Errorf("acquire: %w", err)
+			}
+			time.Sleep(hold)
+			if err := l.release(ctx); err != nil {
+				return 0, fmt.Errorf("release: %w", err)
+			}
+			if now := time.Now(); now.After(until) {
+				return n / now.Sub(start).Seconds(), nil
+			}
+		}
+	}
+	warm := time.Now().Add(window / 5)
+	rates := make([]float64, len(locks))
+	for i, l := range locks {
+		g.Go(func() (err error) {
+			if _, err = loop(l, warm); err == nil {
+				rates[i], err = loop(l, warm.Add(window))
+			}
+			return err
+		})
+	}
+	err := g.Wait()
+	var total float64
+	for _, r := range rates {
+		total += r
+	}
+	return total, err
+}
