@@ -50,6 +50,8 @@ func peersOf(b backends) []peer {
 	peers := []peer{
 		lockerPeer(b.Etcd),
 		mutexPeer(b.Etcd),
+		lockerPeer(b.EtcdCluster),
+		mutexPeer(b.EtcdCluster),
 		redsyncPeer(b.Redis, 0),
 		redsyncPeer(b.Redis, fastRetry),
 		redislockPeer(b.Redis, redislockRetry),

@@ -36,7 +36,7 @@ type backend struct {
 	Addrs                   []string
 }
 
-type backends struct{ Etcd, Redis, RedisEverySec, Postgres backend }
+type backends struct{ Etcd, EtcdCluster, Redis, RedisEverySec, Postgres backend }
 
 // servers owns the processes and directories behind the backends.
 type servers struct {
@@ -52,6 +52,9 @@ type servers struct {
 func (s *servers) start(ctx context.Context) (err error) {
 	if s.Etcd, err = s.startEtcd(ctx, 1); err != nil {
 		return fmt.Errorf("start etcd: %w", err)
+	}
+	if s.EtcdCluster, err = s.startEtcd(ctx, 3); err != nil {
+		return fmt.Errorf("start etcd cluster: %w", err)
 	}
 	if installed("redis-server") {
 		if s.Redis, err = s.startRedis(ctx, fsyncAlways); err != nil {
