@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/coreos/go-semver/semver"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
@@ -117,6 +118,9 @@ func (s *servers) startRedis(ctx context.Context, fsync string) (backend, error)
 	version, err := versionOf(ctx, "redis-server")
 	if err != nil {
 		return backend{}, err
+	}
+	if v, err := semver.NewVersion(version); err == nil && v.LessThan(*semver.New(minRedis)) {
+		return backend{}, fmt.Errorf("version %s is too old: rueidislock needs %s or later", version, minRedis)
 	}
 	dir, err := s.newDir()
 	if err != nil {
