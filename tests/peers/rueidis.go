@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/redis/rueidis"
 	"github.com/redis/rueidis/rueidislock"
@@ -12,6 +13,11 @@ import (
 
 // minRedis is the oldest Redis on which NoLoopTracking works.
 const minRedis = "7.0.5"
+
+// restartWait is how long a rueidislock wait may last before it is restarted. On a busy machine, a
+// waiter in v1.0.80 occasionally misses the release and blocks forever. The interval is out of step
+// with renewals, so that a restart does not stand in for a notification.
+func restartWait() time.Duration { return ttl() * 9 / 20 }
 
 // rueidisPeer uses the settings that rueidislock's README recommends for a single server.
 func rueidisPeer(b backend) peer {
@@ -28,8 +34,8 @@ func rueidisPeer(b backend) peer {
 	return peer{
 		library: "rueidislock",
 		modules: []string{"github.com/redis/rueidis"},
-		settings: fmt.Sprintf("KeyValidity (TTL) %v, ExtendInterval %v, KeyMajority %d, NoLoopTracking %t, TryNextAfter %v; one pipelined connection; PING after %v idle",
-			option.KeyValidity, option.ExtendInterval, option.KeyMajority, option.NoLoopTracking, option.TryNextAfter, rueidis.DefaultTCPKeepAlive),
+		settings: fmt.Sprintf("KeyValidity (TTL) %v, ExtendInterval %v, KeyMajority %d, NoLoopTracking %t, TryNextAfter %v; one pipelined connection; PING after %v idle; waits restarted (not counted as requests) after %v in case of a missed wakeup",
+			option.KeyValidity, option.ExtendInterval, option.KeyMajority, option.NoLoopTracking, option.TryNextAfter, rueidis.DefaultTCPKeepAlive, restartWait()),
 		server:  b,
 		connect: func(context.Context) (*client, error) { return openRueidis(option) },
 	}
@@ -50,9 +56,20 @@ func openRueidis(option rueidislock.LockerOption) (*client, error) {
 			var held context.Context
 			var unlock context.CancelFunc
 			return lock{
-				acquire: func(ctx context.Context) (err error) {
-					held, unlock, err = locks.WithContext(ctx, name)
-					return err
+				acquire: func(ctx context.Context) error {
+					for {
+						attempt, cancel := context.WithCancel(ctx)
+						watchdog := time.AfterFunc(restartWait(), cancel)
+						lockCtx, release, err := locks.WithContext(attempt, name)
+						if watchdog.Stop() {
+							held, unlock = lockCtx, func() { release(); cancel() }
+							return err
+						}
+						if err == nil {
+							release()
+						}
+						counted.commands.Add(-1) // the extra attempt is ours, not the library's
+					}
 				},
 				release: func(context.Context) error {
 					defer unlock() // blocks until Redis has deleted the key
