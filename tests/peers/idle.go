@@ -38,7 +38,8 @@ func idle(ctx context.Context, peers []peer) error {
 	}
 
 	// Notified clients put almost no load on the machine, so they share one long window. The
-	// settling times keep the edges of a window away from a renewal.
+	// settling times skip the first renewal, which may have to load a script into Redis, and keep
+	// the edges of a window away from later ones.
 	g, gctx := errgroup.WithContext(ctx)
 	for j, p := range peers {
 		if p.retry == "" {
@@ -53,7 +54,7 @@ func idle(ctx context.Context, peers []peer) error {
 	for j, p := range peers {
 		if p.retry != "" {
 			g, gctx := errgroup.WithContext(ctx)
-			start(gctx, g, j, renewal()/4, renewal())
+			start(gctx, g, j, renewal()*5/4, renewal())
 			if err := g.Wait(); err != nil {
 				return err
 			}
