@@ -1,4 +1,4 @@
-// Command bench prints the tables of docs/performance.md:
+// Command bench prints the results behind the second half of docs/performance.md:
 //
 //	go run -C tests ./bench [-quick] [-only TABLE]
 //
