@@ -25,8 +25,8 @@ type use struct {
 	notice    time.Duration   // the time limit of Contended
 	settled   <-chan struct{} // notice doesn't start before this is closed
 
-	// afterOutage, if the call sets it, checks what became of its lock when an outage is over. It is
-	// valid once done is closed.
+	// afterOutage, if the call sets it, checks what became of its lock when an outage is over. It
+	// is valid once done is closed.
 	afterOutage func(context.Context) error
 
 	midpoint      chan struct{}
