@@ -38,9 +38,9 @@ func UseCertificates(config *clientv3.Config, authorities, cert, key string) err
 	case authorities == "" && cert == "" && key == "":
 		return nil
 	case (cert == "") != (key == ""):
-		return errors.New("locker: the client's certificate needs a key, and the key needs a certificate")
+		return errors.New("locker: client certificate and key must be set together")
 	case len(config.Endpoints) == 0:
-		return errors.New("locker: UseCertificates needs a configuration with endpoints")
+		return errors.New("locker: UseCertificates requires a config with endpoints")
 	}
 	files := certificates{authorities: authorities, cert: cert, key: key, settings: cmp.Or(config.TLS, &tls.Config{}).Clone()}
 	first, err := files.read()
@@ -83,7 +83,7 @@ func (c certificates) read() (*tls.Config, error) {
 		}
 		config.RootCAs = x509.NewCertPool()
 		if !config.RootCAs.AppendCertsFromPEM(text) {
-			return nil, fmt.Errorf("%s has no certificate", c.authorities)
+			return nil, fmt.Errorf("no certificates found in %s", c.authorities)
 		}
 	}
 	if c.cert != "" {

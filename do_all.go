@@ -62,14 +62,14 @@ func (c Client) DoAll(ctx context.Context, names []string, value string, fn func
 // checkAll checks the arguments of DoAll. names must be sorted.
 func (c Client) checkAll(ctx context.Context, names []string, value string) error {
 	if len(names) == 0 {
-		return fmt.Errorf("locker: %w: no name given", ErrInvalidName)
+		return fmt.Errorf("locker: %w: no names given", ErrInvalidName)
 	}
 	for i, name := range names {
 		if err := c.checkWait(ctx, name, value); err != nil {
 			return wrap("lock", name, err)
 		}
 		if i > 0 && name == names[i-1] {
-			return wrap("lock", name, fmt.Errorf("%w: it is given twice", ErrInvalidName))
+			return wrap("lock", name, fmt.Errorf("%w: duplicate name", ErrInvalidName))
 		}
 	}
 	return nil

@@ -56,8 +56,8 @@ func TestWithLogger_LevelOfEachEvent(t *testing.T) {
 		require.NoError(t, mustLock(t, c, "name", secret).Unlock())
 		require.NoError(t, c.Close())
 		synctest.Wait()
-		for _, record := range []string{`DEBUG msg="locker: session started"`, `DEBUG msg="locker: acquired"`, `WARN msg="locker: locks lost"`,
-			`DEBUG msg="locker: released"`, `DEBUG msg="locker: session ended"`} {
+		for _, record := range []string{`DEBUG msg="locker: lease granted"`, `DEBUG msg="locker: acquired"`, `WARN msg="locker: locks lost"`,
+			`DEBUG msg="locker: released"`, `DEBUG msg="locker: lease closed"`} {
 			require.Contains(t, log.String(), "level="+record)
 		}
 		require.NotContains(t, log.String(), secret)

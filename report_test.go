@@ -355,7 +355,7 @@ func TestReport_JSON(t *testing.T) {
 		time.Sleep(lockertest.TTL / 2)
 		requireErr(`"etcd has not renewed the session for `)
 		time.Sleep(lockertest.TTL)
-		requireErr(`"the client has no session with etcd: `)
+		requireErr(`"client has no etcd lease: `)
 		server.Thaw()
 		c.Close()
 		requireErr(`"locker: client is closed"`)

@@ -25,7 +25,7 @@ func (c Client) FollowShare(ctx context.Context, name string, fn func(workers ma
 	switch {
 	case err != nil:
 	case ctx == nil:
-		err = errors.New("no ctx given")
+		err = errors.New("nil context")
 	case fn == nil:
 		return errNoFunction
 	default:

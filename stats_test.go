@@ -77,7 +77,7 @@ func TestHealth_Outage(t *testing.T) {
 		require.False(t, held.Held())
 		require.Zero(t, c.Stats().Remaining)
 		synctest.Wait() // for the reason
-		require.ErrorContains(t, c.Stats().Err, "the client has no session with etcd: the lease could not be renewed in time")
+		require.ErrorContains(t, c.Stats().Err, "client has no etcd lease: lease could not be renewed in time")
 
 		time.Sleep(26*time.Second - lockertest.TTL)
 		server.Thaw()
@@ -87,7 +87,7 @@ func TestHealth_Outage(t *testing.T) {
 		synctest.Wait() // for the log
 		lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 		require.Less(t, len(lines), 10, "%s", log.String())
-		for _, part := range []string{"etcd does not renew the session", "locks lost", "cannot acquire locks", "can acquire locks again"} {
+		for _, part := range []string{"lease renewal is failing", "locks lost", "cannot acquire locks", "can acquire locks again"} {
 			require.Contains(t, log.String(), part)
 		}
 	})

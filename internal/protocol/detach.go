@@ -24,7 +24,7 @@ import (
 // Why a lock can't be extended or released with a token.
 var (
 	errGone       = fmt.Errorf("%w: it has expired or was released", holds.ErrLost)
-	errOtherToken = fmt.Errorf("%w: it now has another token", holds.ErrLost)
+	errOtherToken = fmt.Errorf("%w: it now has a different token", holds.ErrLost)
 	errAttached   = fmt.Errorf("%w: it is not detached, so only its holder can renew or release it", holds.ErrLost)
 )
 

@@ -137,7 +137,7 @@ func (c *Conn) Settle() {
 	cluster := c.cluster
 	c.mu.Unlock()
 	if accepted {
-		c.OnDataLost(fmt.Errorf("%w: only cluster %x answers now", ErrRolledBack, cluster))
+		c.OnDataLost(fmt.Errorf("%w: only cluster %x is responding", ErrRolledBack, cluster))
 	}
 	c.Redial()         // the probes may need a login
 	c.tokens.suspect() // a restored cluster ignores requests with an earlier auth token

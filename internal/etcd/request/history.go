@@ -78,7 +78,7 @@ type kvClient struct {
 	conn *Conn
 }
 
-var errLags = errors.New("a member of etcd answered with old data")
+var errLags = errors.New("etcd member returned stale data")
 
 // Txn returns the first error that leaves the outcome unknown, even if a later attempt succeeds.
 // The interceptor of clientv3 resends a transaction that a proxy has cancelled, although etcd may

@@ -29,7 +29,7 @@ func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 		case v.IsValid() && v.Type() == unwrapped:
 			return prefix, nil
 		case !v.IsValid() || v.Type() != ordered && v.Type() != inNamespace || v.IsNil():
-			return "", fmt.Errorf("locker: the etcd client's KV cannot be used: a wrapper of type %T would not see the requests of locker: "+
+			return "", fmt.Errorf("locker: unsupported KV wrapper %T on the etcd client, which locker would bypass: "+
 				"call NewFromClient before you set the wrapper, and use WithPrefix if it adds a prefix", cli.KV)
 		}
 		if v.Type() == inNamespace {
@@ -37,7 +37,7 @@ func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 			// namespace.
 			pfx := v.Elem().FieldByName("pfx")
 			if pfx.Kind() != reflect.String {
-				return "", fmt.Errorf("locker: the prefix of the etcd client's namespace (%T) cannot be read: pass the client without the namespace, "+
+				return "", fmt.Errorf("locker: cannot read the namespace prefix of the etcd client (%T): pass the client without the namespace "+
 					"and use WithPrefix", cli.KV)
 			}
 			prefix = pfx.String() + prefix

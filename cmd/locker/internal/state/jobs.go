@@ -79,7 +79,7 @@ func readJobs(ctx context.Context, c *connect.Conn, n int, names ...string) ([]j
 	for i, name := range names {
 		j, ok := job.Parse(name, k.KVs)
 		if !ok {
-			return nil, exit.Failure{Status: exit.Other, Text: fmt.Sprintf("the key %q is not the last finished tick of this job: another program uses it", keys.Tick(name))}
+			return nil, exit.Failure{Status: exit.Other, Text: fmt.Sprintf("key %q does not contain a completed tick: another program uses it", keys.Tick(name))}
 		}
 		j.Denied = keys.RecordKeys - n
 		jobs[i] = j
