@@ -64,7 +64,7 @@ func TestUseCertificates_Replaced(t *testing.T) {
 	etcdtest.Eventually(t, "an error names the file", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		return strings.Contains(fmt.Sprint(c.LockWait(ctx, "other", "v", nil).Err), files.CA+" has no certificate")
+		return strings.Contains(fmt.Sprint(c.LockWait(ctx, "other", "v", nil).Err), "no certificates found in "+files.CA)
 	})
 	require.NoError(t, os.WriteFile(files.CA, complete, 0o600))
 	mustLock(t, c, "name", "v")
@@ -134,14 +134,14 @@ func TestUseCertificates_Files(t *testing.T) {
 	missing := filepath.Join(dir, "missing")
 	for _, c := range []struct{ authorities, cert, key, says string }{
 		{missing, "", "", missing},
-		{empty, "", "", empty + " has no certificate"},
-		{good.Key, "", "", good.Key + " has no certificate"},
+		{empty, "", "", "no certificates found in " + empty},
+		{good.Key, "", "", "no certificates found in " + good.Key},
 		{good.CA, missing, good.Key, missing},
 		{good.CA, good.Cert, missing, missing},
 		{good.CA, good.Cert, empty, empty + ": tls: failed to find any PEM data"},
 		{good.CA, good.Cert, other.Key, other.Key + ": tls: private key does not match public key"},
-		{good.CA, good.Cert, "", "needs a key"},
-		{good.CA, "", good.Key, "needs a certificate"},
+		{good.CA, good.Cert, "", "must be set together"},
+		{good.CA, "", good.Key, "must be set together"},
 	} {
 		config := clientv3.Config{Endpoints: []string{"https://127.0.0.1:1"}}
 		require.ErrorContains(t, locker.UseCertificates(&config, c.authorities, c.cert, c.key), c.says)

@@ -140,7 +140,7 @@ func TestDetach_Rejected(t *testing.T) {
 		rejected(ctx, r, 0, `locker: detach lock "a": TTL 0s must be positive`)
 		rejected(ctx, r, -time.Second, "must be positive")
 		rejected(ctx, r, 365*24*time.Hour+1, "longer than a year")
-		rejected(nil, r, time.Minute, "no ctx")
+		rejected(nil, r, time.Minute, "nil context")
 		rejected(ctx, must(t, c.Semaphore("s", 2).Lock(ctx, "v")), time.Minute, "not a semaphore slot")
 		rejected(ctx, must(t, c.ReadLock("r").Lock(ctx, "v")), time.Minute, "not a read-write lock")
 		rejected(ctx, must(t, c.WriteLock("w").Lock(ctx, "v")), time.Minute, "not a read-write lock")
@@ -277,7 +277,7 @@ func TestByToken_NoLongerYours(t *testing.T) {
 				current := mustDetach(t, other, "a", time.Minute)
 				time.Sleep(59 * time.Second)
 				for _, token := range []int64{old, current - 1, current + 1, 0, -1} {
-					lost("a", token, "another token")
+					lost("a", token, "a different token")
 				}
 				time.Sleep(2 * time.Second)
 				require.Zero(t, tokenOf(t, c, "a"), "a rejected call extended the lock")
@@ -300,7 +300,7 @@ func TestByToken_Errors(t *testing.T) {
 				cancel()
 				require.ErrorIs(t, call(canceled, c, "a", token), context.Canceled)
 				require.ErrorIs(t, call(ctx, c, "", token), locker.ErrInvalidName)
-				require.ErrorContains(t, call(nil, c, "a", token), "no ctx")
+				require.ErrorContains(t, call(nil, c, "a", token), "nil context")
 				require.ErrorIs(t, call(ctx, locker.Client{}, "a", token), locker.ErrClosed)
 
 				server.Freeze()

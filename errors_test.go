@@ -225,7 +225,7 @@ func TestDeadline_OfOneCall(t *testing.T) {
 				})
 				err = call(t.Context(), c.WaitAtMost(time.Second), func(context.Context) error { panic("the state of the lock is unknown") })
 				require.ErrorIs(t, err, context.DeadlineExceeded)
-				require.ErrorContains(t, err, "before etcd has answered")
+				require.ErrorContains(t, err, "before etcd responded")
 			})
 		})
 	}
@@ -321,7 +321,7 @@ func TestErrClosed_CtxHasEnded(t *testing.T) {
 		synctest.Wait()
 		closed := server.NewClient()
 		require.NoError(t, closed.Close())
-		const reason = "because the ctx that it was created with has ended"
+		const reason = "because the context it was created with is done"
 		for _, call := range []func(c locker.Client) error{
 			func(c locker.Client) error { return c.Lock("name", "v", nil).Err },
 			func(c locker.Client) error { _, err := c.Holders(t.Context(), ""); return err },

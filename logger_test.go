@@ -39,7 +39,7 @@ func TestDebugOption_LogsToStandardOutput(t *testing.T) {
 	require.Empty(t, output(""))
 	require.Empty(t, output("0"))
 	on := output("1")
-	for _, event := range []string{"session started", "acquired", "released", "session ended"} {
+	for _, event := range []string{"lease granted", "acquired", "released", "lease closed"} {
 		require.Contains(t, on, "locker: "+event)
 	}
 	require.Contains(t, on, "name of the lock")

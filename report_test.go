@@ -50,7 +50,7 @@ func TestReport_End(t *testing.T) {
 	}{
 		"release":             {func(_ *lockertest.Server, c locker.Client) { c.Unlock("name", nil) }, locker.ErrReleased, ""},
 		"close":               {func(_ *lockertest.Server, c locker.Client) { c.Close() }, locker.ErrClosed, ""},
-		"deletion of the key": {func(s *lockertest.Server, _ locker.Client) { s.Delete("name") }, locker.ErrLost, "deleted or replaced"},
+		"deletion of the key": {func(s *lockertest.Server, _ locker.Client) { s.Delete("name") }, locker.ErrLost, "deleted or overwritten"},
 		"end of the lease":    {func(s *lockertest.Server, _ locker.Client) { s.ExpireLeases() }, locker.ErrLost, "lease"},
 		"outage":              {func(s *lockertest.Server, _ locker.Client) { s.Freeze() }, locker.ErrLost, "could not be renewed in time"},
 	} {
@@ -339,7 +339,7 @@ func TestReport_JSON(t *testing.T) {
 		requireJSON(`{"Err":null,"Msg":"fail","Token":0,"Slot":0}`, c.Lock("name", "v", nil))
 		requireJSON(`{"Err":"locker: lock \"name\" is held by \"v\": context deadline exceeded","Msg":"fail","Token":0,"Slot":0}`,
 			c.WaitAtMost(time.Second).LockWait(t.Context(), "name", "v", nil))
-		requireJSON(`{"Err":"locker: lock \"\": invalid lock name: it is empty","Msg":"fail","Token":0,"Slot":0}`, c.Lock("", "v", nil))
+		requireJSON(`{"Err":"locker: lock \"\": invalid lock name: must not be empty","Msg":"fail","Token":0,"Slot":0}`, c.Lock("", "v", nil))
 		var back locker.Report
 		require.NoError(t, json.Unmarshal([]byte("{"+success+"}"), &back))
 		require.Equal(t, r.Token, back.Token)
@@ -353,7 +353,7 @@ func TestReport_JSON(t *testing.T) {
 		requireErr("null")
 		server.Freeze()
 		time.Sleep(lockertest.TTL / 2)
-		requireErr(`"etcd has not renewed the session for `)
+		requireErr(`"lease has not been renewed for `)
 		time.Sleep(lockertest.TTL)
 		requireErr(`"client has no etcd lease: `)
 		server.Thaw()

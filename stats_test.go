@@ -71,7 +71,7 @@ func TestHealth_Outage(t *testing.T) {
 		server.Freeze()
 		time.Sleep(lockertest.TTL / 2)
 		s = c.Stats()
-		require.ErrorContains(t, s.Err, "etcd has not renewed the session for")
+		require.ErrorContains(t, s.Err, "lease has not been renewed for")
 		require.Equal(t, held.Remaining(), s.Remaining)
 		time.Sleep(s.Remaining)
 		require.False(t, held.Held())

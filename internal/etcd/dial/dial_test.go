@@ -202,7 +202,7 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 		require.Equal(t, "Basic dXNlcjpzZWNyZXQ=", r.Header.Get("Proxy-Authorization"))
 		switch answer {
 		case "":
-			require.ErrorContains(t, err, "connect through the proxy "+l.Addr().String()+": unexpected EOF")
+			require.ErrorContains(t, err, "connect through proxy "+l.Addr().String()+": unexpected EOF")
 		case "nothing":
 			require.ErrorContains(t, err, context.Canceled.Error())
 		case "HTTP/1.1 502 Bad Gateway\r\n\r\n":
