@@ -91,7 +91,7 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 		require.NotEmpty(t, files, pattern)
 		for _, file := range files {
 			name := strings.Replace(strings.TrimPrefix(file, before), "tests/peers", "tests/compat/peers", 1) // today another module has that folder
-			replace[today+name] = file
+			replace[today+name] = withCurrentWording(t, file)
 		}
 	}
 	text, err := json.Marshal(map[string]any{"Replace": replace})
