@@ -24,7 +24,7 @@ jobs:
           check-latest: true
           cache: false # other workflows can write to the cache
       - run: bash .ci/run packages
-      - run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --prerelease=${{ contains(github.ref_name, '-') }} --notes "[Changes]($URL/CHANGELOG.md), [installation]($URL/docs/command.md#installation)"
+      - run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --prerelease=${{ contains(github.ref_name, '-') }} --notes "[Changes]($URL/CHANGELOG.md), [installation]($URL/docs/command.md#install)"
         env:
           GH_TOKEN: ${{ github.token }}
           URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}
