@@ -1,33 +1,37 @@
-name: Bug
-description: The library does not do what its documentation says
+name: Bug report
+description: The library or CLI doesn't behave as documented
 labels: [bug]
 body:
   - type: markdown
     attributes:
       value: >-
-        Two holders of one lock at the same time, a secret in a log, or anything else that others could abuse: please report it
-        privately, as SECURITY.md says. docs/limits.md says what the library does not promise.
+        If you found two clients holding the same lock, a secret in a log, or anything else that could be exploited, please
+        report it privately as described in SECURITY.md. For known limitations, see docs/limits.md.
   - type: textarea
     id: what
     attributes:
-      label: What happened, and what should have happened
-      description: Which promise was broken? Which call, with which error? The whole text of the error, please.
+      label: What happened, and what did you expect?
+      description: Tell us which call failed or which guarantee was violated, and include the full error message.
     validations: { required: true }
   - type: textarea
     id: how
     attributes:
-      label: How to make it happen
-      description: A small program or a test is best. Else the order of events, with times.
+      label: Steps to reproduce
+      description: A small program or test is ideal. Otherwise, list the events in order, with timestamps.
     validations: { required: true }
   - type: textarea
     id: versions
     attributes:
-      label: Versions and cluster
-      description: This library, Go, etcd's client (go list -m all), the etcd servers; members, round trip, TTL, timeout, TLS, users.
+      label: Versions and cluster setup
+      description: >-
+        List your versions of locker, Go, the etcd client (see go list -m all) and the etcd servers. Include the number of
+        members, the round-trip time to them, your TTL and timeout, and whether TLS and authentication are enabled.
     validations: { required: true }
   - type: textarea
     id: log
     attributes:
-      label: Log
-      description: Of the library with LOCKER_DEBUG=1, and of the etcd members around that time. It has names of locks, but no values and no passwords.
+      label: Logs
+      description: >-
+        Paste locker's log with LOCKER_DEBUG=1 set, and the etcd members' logs from around the same time. locker's log contains
+        lock names, but no lock values or passwords.
       render: text

@@ -2,4 +2,4 @@ blank_issues_enabled: true
 contact_links:
   - name: Security
     url: https://github.com/PumpkinSeed/locker/security/advisories/new
-    about: Report what others could abuse here, privately.
+    about: Report a security vulnerability privately.

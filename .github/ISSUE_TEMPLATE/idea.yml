@@ -1,15 +1,15 @@
-name: Idea
-description: Something that the library should do
+name: Feature request
+description: Suggest a new feature or an improvement
 labels: [enhancement]
 body:
   - type: textarea
     id: need
     attributes:
-      label: What you want to do
-      description: The situation in your service, and what you do about it today.
+      label: What are you trying to do?
+      description: Describe your use case and how you handle it today.
     validations: { required: true }
   - type: textarea
     id: idea
     attributes:
-      label: What the library could do
-      description: A call as you would write it, and what it promises. What it must never do helps as much.
+      label: Proposed solution
+      description: Show the call as you would like to write it, and say what it should guarantee. Knowing what it must never do is just as helpful.
