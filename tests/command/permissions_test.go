@@ -1,0 +1,66 @@
+package command
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// Each subcommand works for a user who has only the permissions that docs/operations.md lists.
+func TestPermissions(t *testing.T) {
+	t.Parallel()
+	const read, readWrite = clientv3.PermissionType(clientv3.PermRead), clientv3.PermissionType(clientv3.PermReadWrite)
+	cases := []struct {
+		args   string
+		access clientv3.PermissionType
+		keys   string // a trailing * marks a prefix
+		want   string // in the output
+	}{
+		{"run a -- echo ran", readWrite, "a a/.waiting/*", "ran"},
+		{"run -n 2 a -- echo ran", readWrite, "a/.slots/*", "ran"},
+		{"run -s a -- echo ran", readWrite, "a/.rw/*", "ran"},
+		{"run -x a -- echo ran", readWrite, "a/.rw/*", "ran"},
+		{"run -every 1h jobs/a -- echo ran", readWrite, "jobs/a jobs/a/.waiting/* jobs/a/.once*", "ran"},
+		{"check jobs/a", read, "jobs/a/.once*", "OK"},
+		{"check jobs/", read, "jobs/*", "OK"},
+		{"get locks/a", read, "locks/a", "the holder"},
+		{"watch locks/a", read, "locks/a", "the holder"},
+		{"list -clients locks/", read, "locks/*", "the holder"},
+		{"release -force locks/a", readWrite, "locks/a locks/a/.waiting/*", "the holder"},
+	}
+	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=4"}}).Endpoints()
+	etcd, ctx := etcdtest.Connect(t, endpoints), t.Context()
+	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
+	for _, c := range cases {
+		must(etcd.UserAdd(ctx, c.args, "secret"))
+		must(etcd.RoleAdd(ctx, c.args))
+		must(etcd.UserGrantRole(ctx, c.args, c.args))
+		for _, key := range strings.Fields(c.keys) {
+			end := ""
+			key, isPrefix := strings.CutSuffix(key, "*")
+			if isPrefix {
+				end = clientv3.GetPrefixRangeEnd(key)
+			}
+			must(etcd.RoleGrantPermission(ctx, c.args, key, end, c.access))
+		}
+	}
+	etcdtest.EnableAuth(t, etcd, nil)
+	holder, err := locker.NewFromConfig(ctx, clientv3.Config{Endpoints: endpoints, Username: "root", Password: etcdtest.PasswordOf("root")}, 6)
+	require.NoError(t, err)
+	defer holder.Close()
+	require.Equal(t, locker.Success, holder.Lock("locks/a", "the holder", nil).Msg)
+
+	for _, c := range cases { // in order: check needs the job that ran, and release frees the lock
+		p := start(t, endpoints, append([]string{"--user", c.args + ":secret", "--dial-timeout", "1m"}, strings.Fields(c.args)...)...)
+		p.awaitOutput(t, c.want)
+		if !strings.HasPrefix(c.args, "watch") {
+			require.Zero(t, p.status(t), c.args)
+			require.NotContains(t, p.all(t), "permission", c.args)
+		}
+	}
+}
