@@ -175,11 +175,11 @@ func printFlags(w io.Writer, title string, flags *flag.FlagSet) {
 
 // overview is the help of the whole program.
 func overview(w io.Writer) {
-	fmt.Fprint(w, "NAME\n  locker - distributed locks on etcd, at a shell\n\nSYNOPSIS\n")
+	fmt.Fprint(w, "NAME\n  locker - run commands under distributed locks on etcd\n\nSYNOPSIS\n")
 	for _, c := range commands() {
 		fmt.Fprintf(w, "  %s\n      %s\n", strings.TrimSpace("locker "+c.name+" "+cmp.Or(c.brief, c.synopsis)), c.summary)
 	}
-	fmt.Fprint(w, "  locker help COMMAND, locker COMMAND -h\n      describe a command and its flags\n\n"+
+	fmt.Fprint(w, "  locker help COMMAND, locker COMMAND -h\n      show help for a command\n\n"+
 		connectionHelp+"\n"+statusHelp+"\nEXAMPLES\n"+indented(runCommandExamples)+"\n"+indented(checkCommandExamples)+"\n  locker list deploy/\n  locker watch -json leader\n")
 }
 
@@ -188,23 +188,25 @@ func indented(text string) string {
 }
 
 const connectionHelp = `ENVIRONMENT
-  Each connection flag has an environment variable, as in etcdctl: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT,
-  ETCDCTL_KEY, ETCDCTL_USER, ETCDCTL_PASSWORD and so on. A flag overrides its variable. If neither sets the endpoints, locker
-  reads these variables as NAME=VALUE lines from /etc/locker.conf, or from the file that LOCKER_CONFIG names.
+  Every connection flag can also be set with the environment variable that etcdctl uses for it:
+  ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, ETCDCTL_USER, ETCDCTL_PASSWORD and
+  so on. Flags take precedence. If neither a flag nor a variable sets the endpoints, locker reads
+  the same variables as NAME=VALUE lines from /etc/locker.conf. Set LOCKER_CONFIG to read a
+  different file.
 `
 
 const statusHelp = `EXIT STATUS
-  0    success; run exits with the status of COMMAND
-  1    get, release: the lock is free
-  2    check: a job has not finished in time
-  3    check: it is unknown whether a job has finished in time, as after any error
-  64   the command line is wrong
-  69   etcd does not answer
-  70   another error
-  74   the lock was lost or about to be lost, and COMMAND was ended, or did not begin
-  75   another client holds the lock; -busy-status sets another status
-  77   etcd refuses the user
-  126  COMMAND cannot be executed
-  127  COMMAND was not found
-  128+N  signal N ended COMMAND, or the wait for the lock
+  0      success; run exits with the status of COMMAND
+  1      get, release: the lock is not held
+  2      check: a job is late or has never succeeded
+  3      check: the result is unknown, or an error occurred
+  64     invalid command line or configuration
+  69     etcd is unreachable or not responding
+  70     any other error
+  74     the lock was lost or about to be lost, so COMMAND was terminated or never started
+  75     the lock is held by another client; use -busy-status to change this status
+  77     etcd authentication failed or permission was denied
+  126    COMMAND cannot be executed
+  127    COMMAND was not found
+  128+N  signal N terminated COMMAND or interrupted the wait for the lock
 `

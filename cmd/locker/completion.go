@@ -15,9 +15,10 @@ import (
 func completionCommand() command {
 	return command{
 		name: "completion", offline: true, synopsis: "bash | zsh | fish",
-		summary: "print a script that completes commands and flags",
+		summary: "print a shell completion script",
 		description: `
-Prints a script for a shell, to be read when that starts. After -- the shell completes the command
+Prints a script that completes locker's commands and flags. Load it from your shell's startup file,
+for example with eval "$(locker completion bash)" in ~/.bashrc. After --, it completes the command
 to run.`,
 		setUp: func(*invocation) func([]string) error {
 			return func(args []string) error {
@@ -55,7 +56,7 @@ func printWords(w io.Writer, name, current string) error {
 		}
 	}
 	if name == "" {
-		fmt.Fprintln(w, "help\tdescribe a command and its flags")
+		fmt.Fprintln(w, "help\tshow help for a command")
 	}
 	if name != "help" && !c.offline {
 		new(connect.Settings).Flags().VisitAll(line)
@@ -104,7 +105,7 @@ _locker() {
   ((CURRENT > 2)) && command=${words[2]}
   compadd -- $(locker completion words "$command" "${words[CURRENT]}" | cut -f 1)
 }
-if [[ $funcstack[1] = _locker ]]; then # the first Tab of a shell reads the file
+if [[ $funcstack[1] = _locker ]]; then # autoloaded on the first completion
   _locker "$@"
 else
   compdef _locker locker

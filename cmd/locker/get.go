@@ -19,13 +19,13 @@ import (
 
 var getCommand = command{
 	name: "get", synopsis: "[-json] NAME",
-	summary: "print the value of a lock, which names its holder",
+	summary: "print a lock's value, which identifies its holder",
 	description: `
-Prints the value that the holder has given the lock, and a newline. If readers hold it, each of them
-has a line. On a terminal a value with control characters is quoted. The exit status is 1 if the
-lock is free.`,
+Prints the value that the holder stored in the lock, followed by a newline. If readers hold the
+lock, prints one line per reader. On a terminal, a value that contains control characters is quoted.
+Exits with status 1 if the lock is not held.`,
 	setUp: func(in *invocation) func([]string) error {
-		asJSON := in.own.Bool("json", false, "for scripts")
+		asJSON := in.own.Bool("json", false, "print one JSON object per holder")
 		return func(args []string) error {
 			return in.withName(args, func(c *connect.Conn, name string) error {
 				return get(c, name, *asJSON)

@@ -8,9 +8,9 @@ import (
 )
 
 var versionCommand = command{
-	name: "version", offline: true, summary: "print the version of this program",
+	name: "version", offline: true, summary: "print the version",
 	description: `
-Prints the versions of the module and of Go.`,
+Prints the version of locker and the Go version it was built with.`,
 	setUp: func(*invocation) func([]string) error {
 		return func(args []string) error {
 			if len(args) > 0 {

@@ -135,7 +135,7 @@ func TestJobs_MissingPermission(t *testing.T) {
 
 // Names are escaped, and an unknown time is 0 so that it raises an alert.
 func TestMetrics(t *testing.T) {
-	require.Equal(t, `# HELP locker_job_finished_timestamp_seconds When a run of the job has last succeeded, or 0 if that is unknown.
+	require.Equal(t, `# HELP locker_job_finished_timestamp_seconds Unix time of the job's last successful run, or 0 if unknown.
 # TYPE locker_job_finished_timestamp_seconds gauge
 locker_job_finished_timestamp_seconds{lock="db"} 1769826660
 locker_job_finished_timestamp_seconds{lock="\"a\\\"b\\n\""} 0

@@ -17,7 +17,7 @@ var labelEscaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
 func Metrics(jobs []job.Job) string {
 	const name = "locker_job_finished_timestamp_seconds"
 	var text strings.Builder
-	text.WriteString("# HELP " + name + " When a run of the job has last succeeded, or 0 if that is unknown.\n# TYPE " + name + " gauge\n")
+	text.WriteString("# HELP " + name + " Unix time of the job's last successful run, or 0 if unknown.\n# TYPE " + name + " gauge\n")
 	for _, j := range jobs {
 		if j.Denied > 1 { // a comment, because cron would mail standard error after every run
 			text.WriteString("# " + missingPermission(j) + "\n")

@@ -82,16 +82,16 @@ func (c *Settings) Flags() *flag.FlagSet {
 		*c = Settings{insecure: true, DialTimeout: cli.Duration(2 * time.Second), Timeout: cli.Duration(5 * time.Second), given: map[string]bool{}}
 	}
 	f := cli.NewFlagSet()
-	f.Var(&c.endpoints, "endpoints", "`addresses` of members, separated by commas (default "+defaultEndpoints+")")
-	f.StringVar(&c.cacert, "cacert", c.cacert, "`file` with the authorities that sign the servers' certificates")
-	f.StringVar(&c.cert, "cert", c.cert, "`file` with the client's certificate")
-	f.StringVar(&c.key, "key", c.key, "`file` with its key")
-	f.StringVar(&c.user, "user", c.user, "`name[:password]` of an etcd user")
-	f.StringVar(&c.password, "password", c.password, "`password` of the user; then the name may contain a colon")
-	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "no TLS if there is no certificate and no address begins with https")
-	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "do not check the servers' certificates")
-	f.Var(&c.DialTimeout, "dial-timeout", "`time` for the dialling of a member")
-	f.Var(&c.Timeout, "command-timeout", "`time` for each request; 0 means the default")
+	f.Var(&c.endpoints, "endpoints", "comma-separated `addresses` of etcd members (default "+defaultEndpoints+")")
+	f.StringVar(&c.cacert, "cacert", c.cacert, "CA bundle `file` for verifying server certificates")
+	f.StringVar(&c.cert, "cert", c.cert, "client certificate `file` for mutual TLS")
+	f.StringVar(&c.key, "key", c.key, "private key `file` for the client certificate")
+	f.StringVar(&c.user, "user", c.user, "etcd user to authenticate as, in the form `name[:password]`")
+	f.StringVar(&c.password, "password", c.password, "`password` for -user; if set, the user name may contain a colon")
+	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "disable TLS unless -cacert, -cert or an https endpoint is given (default true)")
+	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "skip verification of server certificates")
+	f.Var(&c.DialTimeout, "dial-timeout", "maximum `time` to connect to an etcd member")
+	f.Var(&c.Timeout, "command-timeout", "maximum `time` for each etcd request; 0 uses the default")
 	f.VisitAll(func(f *flag.Flag) { cli.OnSet(f, func(string) { c.given[f.Name] = true }) })
 	return f
 }
