@@ -89,7 +89,7 @@ func (in *invocation) run(args []string) error {
 	}
 	rest, err := in.parseFlags(all, args)
 	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") { // -h may be the value of a variable
-		return exit.Usagef("-h is a flag, and nothing was done; a name that begins with a dash comes after --")
+		return exit.Usagef("-h is a flag, so nothing was done; put -- before a name that starts with a dash")
 	}
 	if err != nil {
 		return helpOr(err, "locker "+in.name+" -h", func() { in.help(os.Stdout) })
@@ -115,7 +115,7 @@ func (in *invocation) parseFlags(flags *flag.FlagSet, args []string) (rest []str
 // withName connects to etcd, and calls f with the only argument, the name of a lock.
 func (in *invocation) withName(args []string, f func(c *connect.Conn, name string) error) error {
 	if len(args) > 1 && strings.HasPrefix(args[1], "-") {
-		return exit.Usagef("locker %s takes one name, and %q is an unknown flag or follows --; see locker %[1]s -h", in.name, cli.WithoutValue(args[1]))
+		return exit.Usagef("locker %s takes one name; %q is an unknown flag, or a flag placed after --; see locker %[1]s -h", in.name, cli.WithoutValue(args[1]))
 	}
 	if len(args) != 1 {
 		return exit.Usagef("locker %s takes one name; see locker %[1]s -h", in.name)

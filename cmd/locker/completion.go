@@ -26,7 +26,7 @@ to run.`,
 				if len(args) == 3 && args[0] == "words" {
 					return printWords(os.Stdout, args[1], args[2])
 				} else if len(args) != 1 || scripts[args[0]] == "" {
-					return exit.Usagef("locker completion takes bash, zsh or fish")
+					return exit.Usagef("locker completion takes one argument: bash, zsh or fish")
 				}
 				_, err := fmt.Print(scripts[args[0]])
 				return err

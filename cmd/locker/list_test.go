@@ -33,14 +33,14 @@ func TestListTable(t *testing.T) {
 		held []keys.Holder
 		want string
 	}{
-		"readers, first come first":    {[]keys.Holder{reader("a", 5), reader("b", 3)}, "c reader b 3 3 0|c reader a 5 5 0"},
+		"readers in FIFO order":        {[]keys.Holder{reader("a", 5), reader("b", 3)}, "c reader b 3 3 0|c reader a 5 5 0"},
 		"a writer, and others wait":    {[]keys.Holder{door("write w", 4, "read a", "write x")}, "c writer w 4 4 2"},
 		"a writer waits for a reader":  {[]keys.Holder{door("write w", 4, "read b"), reader("a", 3)}, "c reader a 3 3 2"},
 		"a reader finds the writer":    {[]keys.Holder{door("write w", 4), reader("a", 5)}, "c writer w 4 4 0"},
 		"a reader is about to begin":   {[]keys.Holder{door("read a", 4, "read b")}, "c - - - 2"},
 		"it begins beside another one": {[]keys.Holder{door("read a", 4), reader("b", 3)}, "c reader b 3 3 1"},
-		"the door is handed over":      {[]keys.Holder{door("", 0, "write w")}, "c - - - 1"},
-		"locker release has the door":  {[]keys.Holder{door("locker release on h:1", 4, "write w")}, "c locker release on h:1 4 4 1"},
+		"during a handoff":             {[]keys.Holder{door("", 0, "write w")}, "c - - - 1"},
+		"during a forced release":      {[]keys.Holder{door("locker release on h:1", 4, "write w")}, "c locker release on h:1 4 4 1"},
 		"a key without a lease":        {[]keys.Holder{plain}, "c/.rw/door by hand 9 0 0"},
 		"other locks around": {[]keys.Holder{{Name: "c", Value: "l", Token: 1, Lease: 1}, door("write w", 4), {Name: "d/.rw/reader/a", Value: "a", Token: 3, Lease: 3}, {Name: "e", Value: "read l", Token: 2, Lease: 2}},
 			"c l 1 1 0|c writer w 4 4 0|d reader a 3 3 0|e read l 2 2 0"},

@@ -37,7 +37,7 @@ Scroll with the arrow keys, Page Up, Page Down, Home and End. Press q to quit.`,
 	setUp: func(in *invocation) func([]string) error {
 		return func(args []string) error {
 			if len(args) > 1 {
-				return exit.Usagef("locker top takes one prefix; see locker top -h")
+				return exit.Usagef("locker top takes at most one prefix; see locker top -h")
 			}
 			return top.Run(in.Settings, strings.Join(args, ""))
 		}

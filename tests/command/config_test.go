@@ -29,12 +29,12 @@ func TestConfig(t *testing.T) {
 	nowhere := etcdtest.Refused(t)
 	status, text = run("ETCDCTL_ENDPOINTS="+nowhere, "--command-timeout", "1s", "list")
 	require.Equal(t, 69, status)
-	require.Contains(t, text, "does not answer at "+nowhere)
+	require.Contains(t, text, "is not responding at "+nowhere)
 
 	require.NoError(t, os.WriteFile(path, []byte("ETCDCTL_ENDPOINTS="+nowhere), 0o644))
 	status, text = run("A=b", "--command-timeout", "1s", "list")
 	require.Equal(t, 69, status)
-	require.Contains(t, text, "does not answer at "+nowhere+", which "+path+" names")
+	require.Contains(t, text, "is not responding at "+nowhere+" (set in "+path+")")
 }
 
 // A wrong variable does not matter if a flag overrides it, or if the command does not connect.
@@ -48,6 +48,6 @@ func TestConfig_WrongVariable(t *testing.T) {
 		cmd.Env = []string{"ETCDCTL_COMMAND_TIMEOUT=soon"}
 		p := launch(t, cmd, machines)
 		require.Equal(t, want, p.status(t), args)
-		require.Equal(t, want == 64, strings.Contains(p.all(t), `ETCDCTL_COMMAND_TIMEOUT="soon": a time is`), args)
+		require.Equal(t, want == 64, strings.Contains(p.all(t), `ETCDCTL_COMMAND_TIMEOUT="soon": must be a number of seconds`), args)
 	}
 }

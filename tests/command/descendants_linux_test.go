@@ -26,7 +26,7 @@ func TestDescendants(t *testing.T) {
 			"killed":          func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) },
 			"stopped":         func(t *testing.T, p *process) { require.NoError(t, p.Process.Signal(unix.SIGSTOP)) },
 			"without a guard": func(t *testing.T, p *process) { require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL)) },
-			"cut off":         func(t *testing.T, p *process) { p.network.Swallow() },
+			"partitioned":     func(t *testing.T, p *process) { p.network.Swallow() },
 		} {
 			t.Run(how+", "+what, func(t *testing.T) {
 				t.Parallel()
@@ -54,7 +54,7 @@ func TestDescendants_LeftBehind(t *testing.T) {
 	require.Equal(t, 3, p.status(t))
 	require.Contains(t, p.all(t), "in order\n")
 	// Without the arguments, which may have a password.
-	require.Regexp(t, `locker: ended what the command had left running: \d+ \(bash\)(, \d+ \(sleep\))?; -leave-running spares it\n`, p.all(t))
+	require.Regexp(t, `locker: terminated processes that the command left running: \d+ \(bash\)(, \d+ \(sleep\))?; use -leave-running to keep them\n`, p.all(t))
 }
 
 // The daemon ends, and the lock becomes free, even if nothing reads the message that names it.

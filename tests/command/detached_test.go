@@ -35,8 +35,8 @@ func TestDetached(t *testing.T) {
 
 	waiter := start(t, machines, "run", "-value", "bob", name, "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"bob"`)
-	expect(64, fmt.Sprintf(`%s\), and 1 wait for it; .* will not be notified; .* -force -token %d `, note, token), "release", name)
-	expect(75, "has another holder now", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
+	expect(64, fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token), "release", name)
+	expect(75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
 	expect(0, `, detached\), and 1 wait for it; it was taken away\n$`, "release", "-force", "-token", fmt.Sprint(token), name)
 	require.Zero(t, waiter.status(t))
 	require.ErrorIs(t, c.Release(t.Context(), name, token), locker.ErrLost)

@@ -47,7 +47,7 @@ func TestFinished_Endless(t *testing.T) {
 	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 & exit 3")
 	etcdtest.ReceiveWithin(t, p.ended, time.Minute+soon)
 	require.Equal(t, 3, p.status(t))
-	require.Regexp(t, "ended what the command had left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", p.all(t))
+	require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", p.all(t))
 }
 
 // What works for a command after its end is guarded like the command.
@@ -61,7 +61,7 @@ func TestFinished_Guarded(t *testing.T) {
 		"killed":          {func(p *process) error { return p.Process.Kill() }, -1},
 		"stopped":         {func(p *process) error { return p.Process.Signal(unix.SIGSTOP) }, 74},
 		"without a guard": {func(p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, 70},
-		"cut off":         {func(p *process) error { p.network.Swallow(); return nil }, 74},
+		"partitioned":     {func(p *process) error { p.network.Swallow(); return nil }, 74},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -135,7 +135,7 @@ func TestOnce_Outage(t *testing.T) {
 		again  string
 	}{
 		"short": {"60s", true, 0, "", ""},
-		"long":  {"5s", false, 69, "sh has ended, and may run again for this tick: etcd does not answer", "runs\n"},
+		"long":  {"5s", false, 69, "sh succeeded, but the tick may not have been recorded, so it may run again: etcd is not responding", "runs\n"},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()

@@ -27,7 +27,7 @@ func TestGuard_Killed(t *testing.T) {
 			require.NoError(t, unix.Kill(guardOf(t, p), s))
 			require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
 			require.Equal(t, 70, p.status(t))
-			require.Contains(t, p.all(t), "its guard has ended")
+			require.Contains(t, p.all(t), "its guard process died")
 		})
 	}
 }

@@ -77,8 +77,8 @@ func TestKilled_Message(t *testing.T) {
 		status int
 		says   string
 	}{
-		"kill -KILL $$": {128 + 9, "locker: sh was ended by SIGKILL, which the kernel sends if memory runs out\n"},
-		"kill -SEGV $$": {128 + 11, "locker: sh was ended by SIGSEGV\n"},
+		"kill -KILL $$": {128 + 9, "locker: sh was terminated by SIGKILL, possibly from the out-of-memory (OOM) killer\n"},
+		"kill -SEGV $$": {128 + 11, "locker: sh was terminated by SIGSEGV\n"},
 		"kill -TERM $$": {128 + 15, ""},
 		"kill -PIPE $$": {128 + 13, ""},
 		"exit 137":      {137, ""},
@@ -94,7 +94,7 @@ func TestKilled_Message(t *testing.T) {
 
 	p = hold(t, etcdtest.NewName())
 	require.NoError(t, p.Process.Kill())
-	require.Equal(t, "ready\nlocker: the command was killed, because `locker run` was\n", p.all(t))
+	require.Equal(t, "ready\nlocker: the command was killed because `locker run` died\n", p.all(t))
 }
 
 // A process that hangs in the kernel, as on a dead NFS server, is named. Here a frozen cgroup keeps
@@ -116,11 +116,11 @@ func TestKilled_Hangs(t *testing.T) {
 	require.NoError(t, state("FROZEN"))
 	_, err := etcdtest.Connect(t, machines).Delete(t.Context(), name)
 	require.NoError(t, err)
-	p.awaitOutput(t, "waiting for processes that hang in the kernel")
-	require.Regexp(t, `SIGKILL does not end them: \d+ \(sh\)`, p.output.String())
+	p.awaitOutput(t, "waiting for processes that are stuck in the kernel")
+	require.Regexp(t, `survived SIGKILL: \d+ \(sh\)`, p.output.String())
 	require.Equal(t, 74, p.status(t))
 	require.NoError(t, state("THAWED")) // the frozen processes have the output open
-	require.Regexp(t, `left processes that hang in the kernel, and may still finish a write: \d+ \(sh\)`, p.all(t))
+	require.Regexp(t, `gave up on processes that are stuck in the kernel and may still complete a write: \d+ \(sh\)`, p.all(t))
 }
 
 // childrenOf are the processes that a process has started.
@@ -175,6 +175,6 @@ func TestKilled_SSH(t *testing.T) {
 		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), name)
 		require.NoError(t, err)
 		require.Equal(t, 74, p.status(t))
-		require.Equal(t, flag == "-t", strings.Contains(p.all(t), "may go on over there, which ssh -tt prevents"))
+		require.Equal(t, flag == "-t", strings.Contains(p.all(t), "the remote command may still be running; use ssh -tt to prevent this"))
 	}
 }

@@ -58,8 +58,8 @@ func TestList_Jobs(t *testing.T) {
 		require.Zero(t, p.status(t))
 		return strings.ReplaceAll(p.all(t), name, "NAME")
 	}
-	require.Regexp(t, `^NAME/build  last finished run: 20\d\d-\d\d-\d\d \d\d:\d\d by db-2:7
-NAME/mail   last finished run: for 2026-05-01\S*
+	require.Regexp(t, `^NAME/build  last success: 20\d\d-\d\d-\d\d \d\d:\d\d by db-2:7
+NAME/mail   last success: for 2026-05-01\S*
 $`, strings.ReplaceAll(onScreen(t, "list", name+"/"), name, "NAME"))
 	require.Regexp(t, `^NAME +LAST FINISHED RUN\nNAME/build  20.* by db-2:7\nNAME/mail   for 2026-05-01\S*\n$`, lines("-jobs"))
 	require.Regexp(t, `^{"name":"NAME/build","tick":"4711","began":"20.*","ended":"20.*","value":"db-2:7"}\n{"name":"NAME/mail","tick":"2026-05-01\S*"}\n$`, lines("-jobs", "-json"))
@@ -88,7 +88,7 @@ func TestList_Similar(t *testing.T) {
 	require.Contains(t, onScreen(t, "get", "nightly-backup $(id)"), "not found; similar names: "+full)
 	hold(t, name+"-x/1", name+"-x/2", name+"-x/3", name+"-x/4", name+"-x/5", name+"-x/6")
 	require.Regexp(t, "similar names: (\\S+, ){5}and others\n$", onScreen(t, "get", "my/"+name+"-X"))
-	require.Contains(t, onScreen(t, "list", name+"-none"), "no client holds a lock whose name begins with "+name+"-none\n")
+	require.Contains(t, onScreen(t, "list", name+"-none"), "no locks or jobs found with prefix "+name+"-none\n")
 }
 
 // The list says that a holder has not renewed its lease for long.
@@ -101,7 +101,7 @@ func TestList_Silent(t *testing.T) {
 	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
 	require.NoError(t, err)
 	require.Equal(t, name+"  held by dead\n", onScreen(t, "list", name))
-	etcdtest.EventuallyWithin(t, soon, "the holder is silent", func() bool {
-		return strings.HasPrefix(onScreen(t, "list", name), name+"  held by dead, silent 1")
+	etcdtest.EventuallyWithin(t, soon, "the holder is marked unresponsive", func() bool {
+		return strings.HasPrefix(onScreen(t, "list", name), name+"  held by dead, unresponsive 1")
 	})
 }

@@ -43,7 +43,7 @@ func TestOnce(t *testing.T) {
 	require.Empty(t, output)
 	require.Zero(t, status)
 	output, status = run("2024-04-30", "echo runs")
-	require.Regexp(t, "^locker: "+name+" was run for 2024-05-01T.* already, which is later than 2024-04-30T.*; to run it again: .*$", output)
+	require.Regexp(t, "^locker: "+name+" already ran for tick 2024-05-01T.*, which is later than 2024-04-30T.*; to run it again: .*$", output)
 	require.Zero(t, status)
 	output, _ = run("2024-05-02", "echo runs")
 	require.Equal(t, "runs", output)
@@ -58,8 +58,8 @@ func TestOnce_Number(t *testing.T) {
 		{"2024-05-01", "runs\n"},
 		{"9", "runs\n"},
 		{"10", "runs\n"},
-		{"9", "locker: " + name + " was run for 10 already, which is later than 9; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
-		{"10", "locker: " + name + " was run for 10 already; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
+		{"9", "locker: " + name + " already ran for tick 10, which is later than 9; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
+		{"10", "locker: " + name + " already ran for tick 10; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
 		{"2024-05-01", "runs\n"},
 	} {
 		p := start(t, machines, "run", "-verbose", "-once", c.tick, name, "--", "echo", "runs")
@@ -74,7 +74,7 @@ func TestOnce_Week(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
-	for _, c := range []struct{ week, prints string }{{"52", "^runs\n$"}, {"53", "^runs\n$"}, {"53", "^$"}, {"01", "^locker: .* was run for 53 already, .*: use -every or a date; to run it again: .*\n$"}} {
+	for _, c := range []struct{ week, prints string }{{"52", "^runs\n$"}, {"53", "^runs\n$"}, {"53", "^$"}, {"01", "^locker: .* already ran for tick 53, .*, so use -every or a date instead of a week or day number; to run it again: .*\n$"}} {
 		p := start(t, machines, "run", "-once", c.week, name, "--", "echo", "runs")
 		require.Zero(t, p.status(t))
 		require.Regexp(t, c.prints, p.all(t), c.week)
@@ -99,7 +99,7 @@ func TestOnce_Midnight(t *testing.T) {
 	lastRun(t, name, time.Now().Add(-48*time.Hour), time.Now().Add(-2*time.Hour))
 	p := start(t, machines, "run", "-every", "24h", name, "--", "echo", "runs")
 	require.Zero(t, p.status(t))
-	require.Regexp(t, "^locker: "+name+" has also run 2h ago, .* -from 12h\nruns\n$", p.all(t))
+	require.Regexp(t, "^locker: "+name+" also ran 2h ago, .* -from 12h\nruns\n$", p.all(t))
 }
 
 // A job that hangs keeps all hosts from the next runs. From the second interval on, they say so
@@ -116,7 +116,7 @@ func TestOnce_Hangs(t *testing.T) {
 	lastRun(t, name, time.Now().Add(-72*time.Hour), time.Now().Add(-71*time.Hour))
 	p = start(t, machines, run...)
 	require.Zero(t, p.status(t))
-	require.Regexp(t, "^locker: "+name+" is held by db-3:99, and may hang: the last finished run was .* by db-1:1\n$", p.all(t))
+	require.Regexp(t, "^locker: "+name+" is held by db-3:99; the holder may be hung, and the job is overdue: it last succeeded at .* by db-1:1\n$", p.all(t))
 }
 
 // The date of today is a tick in each time zone. A daily job runs once on that day.
@@ -181,7 +181,7 @@ func TestOnce_Clock(t *testing.T) {
 		tick   string
 		status int
 		prints string
-	}{{"2024-05-01", 0, "runs\n"}, {"1970-01-01", 64, "check the clock"}, {"1970-05-01T00:00Z", 64, "check the clock"}, {"2024-05-01", 0, ""}} {
+	}{{"2024-05-01", 0, "runs\n"}, {"1970-01-01", 64, "check this host's clock"}, {"1970-05-01T00:00Z", 64, "check this host's clock"}, {"2024-05-01", 0, ""}} {
 		p := start(t, machines, "run", "-once", c.tick, name, "--", "echo", "runs")
 		require.Equal(t, c.status, p.status(t), c.tick)
 		require.Contains(t, p.all(t), c.prints)
@@ -244,7 +244,7 @@ func TestOnce_ForeignKey(t *testing.T) {
 		require.Equal(t, 70, p.status(t))
 		require.Contains(t, p.all(t), name+"/.once")
 		if value != "mine" {
-			require.Contains(t, p.all(t), "lets the job run again: "+forceRelease()+name+"/.once")
+			require.Contains(t, p.all(t), "to let the job run again: "+forceRelease()+name+"/.once")
 		}
 		require.NotContains(t, p.all(t), "runs")
 	}

@@ -35,8 +35,8 @@ func TestEmptiedOutput(t *testing.T) {
 		p := launch(t, shell(script, program, done, busy, file), machines)
 		require.Zero(t, p.status(t), script)
 		if emptied {
-			require.Equal(t, "locker: the command did not run, and the shell has emptied "+file+" for its output; "+
-				"to keep that file, let the command open it: -- sh -c 'COMMAND >FILE'\n", p.all(t), script)
+			require.Equal(t, "locker: the command did not run, but the shell's redirection already truncated "+file+"; "+
+				"to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'\n", p.all(t), script)
 		} else {
 			require.Empty(t, p.all(t), script)
 		}

@@ -112,7 +112,7 @@ func TestPartition_AtTheEnd(t *testing.T) {
 			n.Swallow()
 			require.NoError(t, p.Process.Signal(unix.SIGUSR1))
 			require.Equal(t, 3, p.status(t))
-			require.Contains(t, p.all(t), "come free at the end of their lease")
+			require.Contains(t, p.all(t), "the locks stay held until their lease expires")
 		})
 	}
 }

@@ -49,7 +49,7 @@ func TestPassword_RightToTick(t *testing.T) {
 	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", clientv3.PermissionType(clientv3.PermRead)))
 	p = start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "run", "-once", "2024-05-01", "job", "--", "echo", "runs")
 	require.Equal(t, 77, p.status(t))
-	require.Contains(t, p.all(t), "runs\nlocker: echo has ended, and may run again for this tick: ")
+	require.Contains(t, p.all(t), "runs\nlocker: echo succeeded, but the tick may not have been recorded, so it may run again: ")
 
 	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", clientv3.PermissionType(clientv3.PermReadWrite)))
 	must(root.RoleGrantPermission(ctx, "jobs", "job/.waiting/", clientv3.GetPrefixRangeEnd("job/.waiting/"), clientv3.PermissionType(clientv3.PermReadWrite))) // a busy etcd may send a run to the queue
@@ -71,7 +71,7 @@ func TestPassword_SlowLogin(t *testing.T) {
 	login := []string{"--user", "root:" + etcdtest.PasswordOf("root"), "--dial-timeout", "50ms", "run"}
 	p := start(t, endpoints, append(login, "job", "--", "true")...)
 	require.Equal(t, 69, p.status(t))
-	require.Contains(t, p.all(t), "if many users log in at once, etcd needs more time than --dial-timeout 50ms")
+	require.Contains(t, p.all(t), "if many clients authenticate at the same time, increase --dial-timeout (currently 50ms)")
 	p = start(t, endpoints, append(login, "-wait", "5m", "job", "--", "true")...)
 	etcdtest.ReceiveWithin(t, p.ended, 3*time.Minute) // on a busy machine
 	require.Zero(t, p.status(t))

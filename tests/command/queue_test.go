@@ -91,7 +91,7 @@ func TestQueue_Lost(t *testing.T) {
 	awaitList(t, b, `"waiters":[{"value":"second"`)
 	_, err := etcdtest.Connect(t, machines).Delete(t.Context(), a)
 	require.NoError(t, err)
-	p.awaitOutput(t, "trying again: ")
+	p.awaitOutput(t, "retrying: ")
 	require.NoError(t, holder.Process.Signal(unix.SIGTERM))
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "it runs\n")

@@ -26,7 +26,7 @@ func TestRelease_Interrupted(t *testing.T) {
 	p := start(t, machines, "release", "-force", name)
 	awaitList(t, name, `"value":"locker release on `)
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
-	p.awaitOutput(t, "was taken away already")
+	p.awaitOutput(t, "the release is already in progress")
 	c, err := locker.New(machines, 5, 60, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
@@ -48,7 +48,7 @@ func TestRelease_InterruptedTwice(t *testing.T) {
 	p := start(t, machines, "release", "-force", name)
 	awaitList(t, name, `"value":"locker release on `)
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
-	p.awaitOutput(t, "the next Ctrl-C leaves it taken for longer")
+	p.awaitOutput(t, "press Ctrl-C again to exit now, which keeps the lock held for longer")
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
 	require.Equal(t, -1, p.status(t), "the signal has ended it")
 }
@@ -61,8 +61,8 @@ func TestRelease_Ending(t *testing.T) {
 		closes bool
 		least  time.Duration
 	}{
-		"goes on": {false, 4 * time.Second}, // a client with a TTL of 9 s notices the loss within 3 s
-		"closes":  {true, time.Second},
+		"keeps running": {false, 4 * time.Second}, // a client with a TTL of 9 s notices the loss within 3 s
+		"closes":        {true, time.Second},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -112,7 +112,7 @@ func TestRelease_Token(t *testing.T) {
 	}
 	late := release(old)
 	require.Equal(t, 75, late.status(t))
-	require.Contains(t, late.all(t), "has another holder now, and was not touched")
+	require.Contains(t, late.all(t), "was not released because its holder has changed")
 	taken := release(command())
 	require.Zero(t, taken.status(t))
 	require.NotContains(t, taken.all(t), "SIGKILL")
@@ -130,5 +130,5 @@ func TestRelease_Stuck(t *testing.T) {
 	require.NoError(t, c.Lock(name+"/other", "stuck", nil).Err) // it keeps the lease
 	p := start(t, machines, "release", "-force", name)
 	require.Zero(t, p.status(t))
-	require.Contains(t, p.all(t), "processes that SIGKILL does not end")
+	require.Contains(t, p.all(t), "processes may have survived SIGKILL")
 }

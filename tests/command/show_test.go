@@ -50,8 +50,8 @@ func TestRelease_WithoutLease(t *testing.T) {
 func TestRelease_NoOverlap(t *testing.T) {
 	t.Parallel()
 	for what, strike := range map[string]func(etcdtest.Network){
-		"connected": func(etcdtest.Network) {},
-		"cut off":   func(n etcdtest.Network) { n.Swallow() },
+		"connected":   func(etcdtest.Network) {},
+		"partitioned": func(n etcdtest.Network) { n.Swallow() },
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -115,7 +115,7 @@ func TestList_Terminal(t *testing.T) {
 		}
 	}
 	printed := list()
-	require.Equal(t, waiting+"NAME/a 2 more wait\n", words(printed))
+	require.Equal(t, waiting+"NAME/a 2 more waiting\n", words(printed))
 	for line := range strings.Lines(printed) {
 		require.LessOrEqual(t, len(line), 80+len("\n"))
 	}
@@ -193,7 +193,7 @@ func TestListGetWatchRelease(t *testing.T) {
 
 	refused := start(t, machines, "release", name)
 	require.Equal(t, 64, refused.status(t))
-	require.Contains(t, refused.all(t), "and 1 wait for it; nothing was done")
+	require.Contains(t, refused.all(t), "with 1 waiting; to release it, rerun with -force")
 	taken := start(t, machines, "release", "-force", name)
 	require.Zero(t, taken.status(t))
 	require.Contains(t, taken.all(t), "lien")

@@ -222,7 +222,7 @@ func TestTerminal_Waiting(t *testing.T) {
 	awaitList(t, name, `"waiters":[{"value":"second"`)
 	master, slave := newTerminal(t)
 	p := launchOn(t, master, slave, program, "run", name, "--", "true")
-	p.awaitOutput(t, "held by first; before us in the queue: 1")
+	p.awaitOutput(t, "held by first; 1 ahead in the queue")
 }
 
 // A terminal whose output is stopped, as by Ctrl-S, stops neither the wait nor the command.
@@ -241,7 +241,7 @@ func TestTerminal_WaitingStopped(t *testing.T) {
 	awaitList(t, name, `"waiters":[{"value":"stopped"`)
 	master, slave = newTerminal(t)
 	later := launchOn(t, master, slave, program, "run", name, "--", "true")
-	later.awaitOutput(t, "before us in the queue: 1") // so the first has tried to say it, too
+	later.awaitOutput(t, "1 ahead in the queue") // so the first has tried to say it, too
 
 	require.NoError(t, holder.Unlock())
 	require.Zero(t, p.status(t))

@@ -114,12 +114,12 @@ func TestStart_NotExecutable(t *testing.T) {
 		status int
 		says   string
 	}{
-		executable(t, "#!/no/such/interpreter -x\n"): {127, "needs an interpreter: /no/such/interpreter: "},
-		executable(t, "#!/bin/sh\r\necho hi\r\n"):    {127, `needs an interpreter: "/bin/sh\r": the line ends of the script are those of Windows`},
+		executable(t, "#!/no/such/interpreter -x\n"): {127, "bad interpreter: /no/such/interpreter: "},
+		executable(t, "#!/bin/sh\r\necho hi\r\n"):    {127, `bad interpreter: "/bin/sh\r": script has Windows (CRLF) line endings`},
 		executable(t, "#!/etc/passwd\n"):             {126, "/etc/passwd"},
 		"/etc/passwd":                                {126, "/etc/passwd"},
 		"/etc":                                       {126, "/etc"},
-		"cat x | less":                               {127, "a command line for a shell comes after sh -c"},
+		"cat x | less":                               {127, "to run a shell command line, use sh -c"},
 	} {
 		p := start(t, machines, "run", name, "--", command)
 		require.Equal(t, want.status, p.status(t), command)

@@ -60,5 +60,5 @@ func TestTop(t *testing.T) {
 	}
 	p := start(t, machines, "top")
 	require.Equal(t, 64, p.status(t))
-	require.Contains(t, p.all(t), "needs a terminal")
+	require.Contains(t, p.all(t), "requires a terminal")
 }

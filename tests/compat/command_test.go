@@ -38,9 +38,9 @@ func TestCommand(t *testing.T) {
 	defer client.Close()
 	held := etcdtest.NewName()
 	require.Equal(t, locker.Success, client.Lock(held, "the holder", nil).Msg)
-	silent, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections, and never answers
+	unresponsive, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections, and never answers
 	require.NoError(t, err)
-	defer silent.Close()
+	defer unresponsive.Close()
 
 	for _, args := range []string{
 		"run FREE -- true",
@@ -53,7 +53,7 @@ func TestCommand(t *testing.T) {
 		"run -try HELD -- true",
 		"run -wait 1s HELD -- true",
 		"run -try -wait 1s FREE -- true",
-		"--endpoints SILENT --command-timeout 1s list",
+		"--endpoints UNRESPONSIVE --command-timeout 1s list",
 		"list HELD",
 		"list -json HELD",
 		"get HELD",
@@ -65,7 +65,7 @@ func TestCommand(t *testing.T) {
 		"run -once 2020-02-03T04:05:06+07:00 FREE -- true && $LOCKER get FREE/.once && $LOCKER release -force FREE/.once",
 		"no-such-command",
 	} {
-		args = strings.NewReplacer("FREE", etcdtest.NewName(), "HELD", held, "SILENT", silent.Addr().String()).Replace(args)
+		args = strings.NewReplacer("FREE", etcdtest.NewName(), "HELD", held, "UNRESPONSIVE", unresponsive.Addr().String()).Replace(args)
 		old, now := outcome(t, before, args), outcome(t, today, args)
 		if lease := shortLease.FindString(old); lease != "" {
 			zeros := strings.Repeat("0", 16-len(lease))

@@ -58,9 +58,9 @@ func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job
 	}
 	switch {
 	case len(jobs) == 0:
-		return Unknown, "no job has finished"
+		return Unknown, "no jobs found"
 	case len(findings) == 0:
-		return OK, fmt.Sprintf("%d jobs have finished within %s", len(jobs), show.Duration(longest))
+		return OK, fmt.Sprintf("%d jobs succeeded in the last %s", len(jobs), show.Duration(longest))
 	}
 	severity := []Status{Critical, Unknown, OK}
 	slices.SortStableFunc(findings, func(a, b finding) int { return slices.Index(severity, a.status) - slices.Index(severity, b.status) })
@@ -68,7 +68,7 @@ func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job
 	for _, f := range findings[:min(len(findings), maxShown)] {
 		if f.status != OK {
 			if holder := holderOf(f.name); holder != "" {
-				f.text += ", and " + show.Text(shorten(holder, maxText)) + " holds its lock"
+				f.text += ", lock held by " + show.Text(shorten(holder, maxText))
 			}
 		}
 		texts = append(texts, f.text)
@@ -91,25 +91,25 @@ func limitOf(j job.Job) time.Duration {
 // judge returns one job's status and the reason for it.
 func judge(j job.Job, now time.Time, within time.Duration) (status Status, text string) {
 	j.Name, j.Success.Value = shorten(j.Name, maxText), shorten(j.Success.Value, maxText)
-	name, last, end := show.Text(j.Name), j.LastSuccess(), j.End()
+	name, last, end := show.Text(j.Name), j.SuccessPhrase(), j.End()
 	switch age := now.Sub(end); {
 	case !j.HasSucceeded() && j.Failing() == "" && now.Before(j.Next.Add(grace)):
-		status, text = Unknown, fmt.Sprintf("no run of %s has finished yet; its first tick is at %s", name, job.ShowTime(j.Next))
+		status, text = Unknown, fmt.Sprintf("%s has not succeeded yet; its first tick is at %s", name, job.ShowTime(j.Next))
 	case !j.HasSucceeded():
-		status, text = Critical, fmt.Sprintf("no run of %s has finished", name)
+		status, text = Critical, fmt.Sprintf("%s has never succeeded", name)
 	case end.IsZero():
-		status, text = Unknown, fmt.Sprintf("%s has finished %s, at an unknown time", name, last)
+		status, text = Unknown, fmt.Sprintf("%s last succeeded %s, at an unknown time", name, last)
 	case age < -keys.MaxAhead:
-		status, text = Unknown, fmt.Sprintf("%s has finished %s, which is in the future; check the clocks", name, last)
+		status, text = Unknown, fmt.Sprintf("%s last succeeded %s, which is in the future; check the clocks", name, last)
 	case age > within:
-		status, text = Critical, fmt.Sprintf("%s has not finished for %s; the last run was %s", name, show.Duration(age), last)
+		status, text = Critical, fmt.Sprintf("%s is late: last succeeded %s ago, %s", name, show.Duration(age), last)
 	case j.Success.Ended.IsZero():
-		status, text = OK, fmt.Sprintf("%s has finished %s", name, last)
+		status, text = OK, fmt.Sprintf("%s last succeeded %s", name, last)
 	default:
-		status, text = OK, fmt.Sprintf("%s has finished %s ago, %s", name, show.Duration(max(age, 0)), last)
+		status, text = OK, fmt.Sprintf("%s last succeeded %s ago, %s", name, show.Duration(max(age, 0)), last)
 	}
 	if failing := j.Failing(); failing != "" {
-		text += ", and it has been " + failing
+		text += ", " + failing
 	}
 	if j.Denied > 0 {
 		text += " (" + missingPermission(j) + ")"
@@ -122,9 +122,9 @@ func missingPermission(j job.Job) string {
 	key := keys.OfJob(j.Name)[keys.RecordKeys-j.Denied]
 	effect := "failures are not shown"
 	if key == keys.Run(j.Name) {
-		effect = "the age counts from the tick"
+		effect = "age is measured from the tick"
 	}
-	return fmt.Sprintf("no permission to read %s, so %s; grant the prefix %s", show.Text(key), effect, show.Text(keys.Tick(j.Name)))
+	return fmt.Sprintf("no permission to read %s, so %s; grant access to the prefix %s", show.Text(key), effect, show.Text(keys.Tick(j.Name)))
 }
 
 // Line returns the line that the plugin prints. Nagios would take anything after a vertical bar for

@@ -43,21 +43,21 @@ func free(string) string { return "" }
 func TestJobs_One(t *testing.T) {
 	started := keys.Record{Tick: day, Next: now.Add(time.Hour)}
 	for want, record := range map[string]keys.Record{
-		"OK: db has finished 23h ago, 2026-01-31 02:31 by db-2:47":                                                ended(day.Add(151 * time.Minute)),
-		"OK: db has finished 0s ago, 2026-02-01 02:21 by db-2:47":                                                 ended(now.Add(time.Minute)), // by another clock
-		"CRITICAL: db has not finished for 27h; the last run was 2026-01-30 23:20 by db-2:47":                     ended(now.Add(-27 * time.Hour)),
-		"UNKNOWN: db has finished 2027-02-01 02:20 by db-2:47, which is in the future; check the clocks":          ended(now.AddDate(1, 0, 0)),
-		"CRITICAL: db has not finished for 26h; the last run was for 2026-01-31T00:00:00Z":                        tickOnly(day),
-		"OK: db has finished for 2026-02-01T00:00:00Z":                                                            tickOnly(day.AddDate(0, 0, 1)),
-		"UNKNOWN: db has finished for 52, at an unknown time":                                                     tickOnly(time.Unix(0, 52)),
-		"UNKNOWN: no run of db has finished yet; its first tick is at 2026-02-01 03:20":                           started,
-		"CRITICAL: no run of db has finished":                                                                     {Tick: day, Next: now.Add(-3 * time.Hour)},
-		"CRITICAL: no run of db has finished, and it has been failing since 2026-02-01 01:20 (panic)":             failed(started, keys.Panicked),
-		"OK: db has finished 5h ago, 2026-01-31 21:20 by db-2:47, and it has been failing since 2026-02-01 01:20": failed(ended(now.Add(-5*time.Hour)), keys.Failed),
+		"OK: db last succeeded 23h ago, at 2026-01-31 02:31 by db-2:47":                                       ended(day.Add(151 * time.Minute)),
+		"OK: db last succeeded 0s ago, at 2026-02-01 02:21 by db-2:47":                                        ended(now.Add(time.Minute)), // by another clock
+		"CRITICAL: db is late: last succeeded 27h ago, at 2026-01-30 23:20 by db-2:47":                        ended(now.Add(-27 * time.Hour)),
+		"UNKNOWN: db last succeeded at 2027-02-01 02:20 by db-2:47, which is in the future; check the clocks": ended(now.AddDate(1, 0, 0)),
+		"CRITICAL: db is late: last succeeded 26h ago, for tick 2026-01-31T00:00:00Z":                         tickOnly(day),
+		"OK: db last succeeded for tick 2026-02-01T00:00:00Z":                                                 tickOnly(day.AddDate(0, 0, 1)),
+		"UNKNOWN: db last succeeded for tick 52, at an unknown time":                                          tickOnly(time.Unix(0, 52)),
+		"UNKNOWN: db has not succeeded yet; its first tick is at 2026-02-01 03:20":                            started,
+		"CRITICAL: db has never succeeded":                                                                    {Tick: day, Next: now.Add(-3 * time.Hour)},
+		"CRITICAL: db has never succeeded, failing since 2026-02-01 01:20 (panic)":                            failed(started, keys.Panicked),
+		"OK: db last succeeded 5h ago, at 2026-01-31 21:20 by db-2:47, failing since 2026-02-01 01:20":        failed(ended(now.Add(-5*time.Hour)), keys.Failed),
 	} {
 		require.Equal(t, want, Line(Jobs([]job.Job{{Name: "db", Record: record}}, now, 0, free)))
 	}
-	require.Equal(t, `CRITICAL: no run of "a\nb\x7c" has finished`, Line(Jobs([]job.Job{{Name: "a\nb|"}}, now, 0, free)))
+	require.Equal(t, `CRITICAL: "a\nb\x7c" has never succeeded`, Line(Jobs([]job.Job{{Name: "a\nb|"}}, now, 0, free)))
 }
 
 // By default, a job may take its recorded interval plus 2h, and never less than 26h.
@@ -93,14 +93,14 @@ func TestJobs_AlwaysPanics(t *testing.T) {
 
 func TestJobs_Several(t *testing.T) {
 	good := job.Job{Name: "good", Record: ended(now)}
-	require.Equal(t, "OK: 2 jobs have finished within 26h", Line(Jobs([]job.Job{good, good}, now, 0, free)))
+	require.Equal(t, "OK: 2 jobs succeeded in the last 26h", Line(Jobs([]job.Job{good, good}, now, 0, free)))
 
 	jobs := []job.Job{good, {Name: "failing", Record: failed(ended(now), keys.Failed)}}
 	require.Regexp(t, "^OK: failing .* failing since", Line(Jobs(jobs, now, 0, free)))
 	jobs = append(jobs, job.Job{Name: "number", Record: tickOnly(time.Unix(0, 1))})
 	require.Regexp(t, "^UNKNOWN: number .*; failing ", Line(Jobs(jobs, now, 0, free)))
 	jobs = append(jobs, job.Job{Name: "late"})
-	require.Regexp(t, "^CRITICAL: no run of late .*; number .*; failing ", Line(Jobs(jobs, now, 0, free)))
+	require.Regexp(t, "^CRITICAL: late has never succeeded.*; number .*; failing ", Line(Jobs(jobs, now, 0, free)))
 }
 
 // The line stays short, and the number of reads small, however many jobs are late.
@@ -119,14 +119,14 @@ func TestJobs_ManyLate(t *testing.T) {
 		require.True(t, utf8.ValidString(line))
 		require.Equal(t, 3, reads)
 		if long == "" {
-			require.True(t, strings.HasSuffix(line, ", and db-3 holds its lock; and 997 more"), line)
+			require.True(t, strings.HasSuffix(line, ", lock held by db-3; and 997 more"), line)
 		}
 	}
 }
 
 func TestJobs_MissingPermission(t *testing.T) {
 	j := job.Job{Name: "db", Record: tickOnly(day), Denied: 2}
-	const says = "no permission to read db/.once/run, so the age counts from the tick; grant the prefix db/.once"
+	const says = "no permission to read db/.once/run, so age is measured from the tick; grant access to the prefix db/.once"
 	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), says)
 	require.Contains(t, Metrics([]job.Job{j}), "\n# "+says+"\n")
 	j.Denied = 1

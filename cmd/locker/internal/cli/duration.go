@@ -37,7 +37,7 @@ func (s *Duration) Set(text string) error {
 
 var (
 	withDays    = regexp.MustCompile(`^[-+]?(?:([\d.]+)w)?(?:([\d.]+)d)?([\d.].*[hms])?$`)
-	errDuration = errors.New("a time is a number of seconds, or a duration like 1m30s, 24h or 7d")
+	errDuration = errors.New("must be a number of seconds or a duration such as 1m30s, 24h or 7d")
 )
 
 // parseDays parses a duration that starts with weeks or days.

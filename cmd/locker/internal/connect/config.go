@@ -32,7 +32,7 @@ func readConfig() (c config, err error) {
 		return c, nil
 	}
 	if err != nil {
-		return c, exit.Usagef("%v; name the members with --endpoints or ETCDCTL_ENDPOINTS, and locker does not read this file", err)
+		return c, exit.Usagef("%v; to skip this file, set --endpoints or ETCDCTL_ENDPOINTS", err)
 	}
 	defer file.Close()
 	text, err := io.ReadAll(file)
@@ -54,7 +54,7 @@ func readConfig() (c config, err error) {
 	}
 	hasPassword := c.variables["ETCDCTL_PASSWORD"] != "" || strings.Contains(c.variables["ETCDCTL_USER"], ":")
 	if info, err := file.Stat(); err == nil && hasPassword && info.Mode()&0o004 != 0 && runtime.GOOS != "windows" {
-		return c, exit.Usagef("%s has a password, and all users of this host can read it; to prevent that: chmod o= %[1]s", c.path)
+		return c, exit.Usagef("%s contains a password but is world-readable; to fix this, run: chmod o= %[1]s", c.path)
 	}
 	return c, nil
 }

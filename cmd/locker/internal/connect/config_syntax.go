@@ -41,7 +41,7 @@ func parseConfig(text string) (assignments []assignment, err error) {
 		}
 		value, ok := parseValue(match[2])
 		if !ok {
-			return nil, fmt.Errorf("line %d: write the value of %s in single quotes; if it contains one, use double quotes and put \\ before each of \"\\$`", number, match[1])
+			return nil, fmt.Errorf("line %d: write the value of %s in single quotes; if it contains a single quote, use double quotes and put \\ before each of \"\\$`", number, match[1])
 		}
 		assignments = append(assignments, assignment{number, match[1], value})
 	}

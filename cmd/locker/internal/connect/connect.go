@@ -37,7 +37,7 @@ func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error
 	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout))}
 	config.Username, config.Password = c.credentials()
 	if config.Username != "" && config.Password == "" {
-		return nil, exit.Usagef("user %q needs a password: --user NAME:PASSWORD, or ETCDCTL_PASSWORD", config.Username)
+		return nil, exit.Usagef("user %q requires a password; use --user NAME:PASSWORD or set ETCDCTL_PASSWORD", config.Username)
 	}
 	isHTTPS := func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") }
 	if !c.insecure || c.cacert != "" || c.cert != "" || slices.ContainsFunc(endpoints, isHTTPS) {
@@ -74,23 +74,23 @@ func (c *Settings) Explain(err error) error {
 	}
 	endpoints := cmp.Or(string(c.endpoints), defaultEndpoints)
 	if c.file != "" {
-		endpoints += ", which " + c.file + " names"
+		endpoints += " (set in " + c.file + ")"
 	}
-	text := "etcd does not answer at " + endpoints
+	text := "etcd is not responding at " + endpoints
 	if last := etcd.LastAttempt(err); last != nil {
 		text += ": " + last.Error()
 		if strings.Contains(text, "http2: frame too large") || strings.Contains(text, "missing selected ALPN") {
-			text = "a web server answers at " + endpoints + ", and no etcd; check the port"
+			text = "found a web server instead of etcd at " + endpoints + "; check the port"
 		}
 	} else if c.endpoints != "" {
-		text += "; check the network, and whether most members are up"
+		text += "; check the network and that the cluster has quorum"
 		if c.user != "" {
-			text += "; if many users log in at once, etcd needs more time than --dial-timeout " + c.DialTimeout.String()
+			text += "; if many clients authenticate at the same time, increase --dial-timeout (currently " + c.DialTimeout.String() + ")"
 		}
 	}
 	if c.endpoints == "" {
-		text = "no endpoints were given, and " + text + "\n" +
-			"Give those of a cluster with --endpoints, in ETCDCTL_ENDPOINTS or in " + configFile + ". To try locker, start an etcd in a clone of its repository:\n" +
+		text = "no endpoints configured, and " + text + "\n" +
+			"Set the endpoints with --endpoints, ETCDCTL_ENDPOINTS or " + configFile + ". To start a local etcd, run this in a clone of the locker repository:\n" +
 			"  go run -C tests go.etcd.io/etcd/server/v3"
 	}
 	return exit.Failure{Status: exit.Unreachable, Text: text, Transient: true}

@@ -24,11 +24,11 @@ func TestExplain_NoEndpoints(t *testing.T) {
 
 	err = (&Settings{endpoints: "etcd.invalid:2379"}).Explain(silence)
 	require.Equal(t, exit.Unreachable, exit.StatusOf(err))
-	require.ErrorContains(t, err, "does not answer at etcd.invalid:2379")
-	require.ErrorContains(t, err, "whether most members are up")
+	require.ErrorContains(t, err, "is not responding at etcd.invalid:2379")
+	require.ErrorContains(t, err, "that the cluster has quorum")
 	require.NotContains(t, err.Error(), "go run -C tests")
 
 	refused := etcd.After(locker.ErrNoAnswer, errors.New("certificate required"))
 	err = (&Settings{endpoints: "a:1,b:2"}).Explain(fmt.Errorf("wait for lock: %w", refused))
-	require.EqualError(t, err, "etcd does not answer at a:1,b:2: certificate required")
+	require.EqualError(t, err, "etcd is not responding at a:1,b:2: certificate required")
 }

@@ -72,9 +72,9 @@ func Report(err error, w io.Writer) int {
 func Advice(err error) string {
 	switch {
 	case errors.Is(err, rpctypes.ErrUserEmpty):
-		return "; name a user with --user or ETCDCTL_USER"
+		return "; set a user with --user or ETCDCTL_USER"
 	case errors.Is(err, rpctypes.ErrPermissionDenied):
-		return "; https://github.com/PumpkinSeed/locker/blob/master/docs/operations.md#rights lists the rights that a user needs"
+		return "; for the required permissions, see https://github.com/PumpkinSeed/locker/blob/master/docs/operations.md#authentication-and-rbac"
 	}
 	return ""
 }

@@ -105,14 +105,14 @@ func (c *child) signalAll(s syscall.Signal) {
 // endLeftBehind sends SIGTERM to what the command has left behind, and names it: the script should
 // wait for a job, and a daemon may be a server that was meant to go on.
 func (c *child) endLeftBehind(jobs bool) {
-	advice := "-leave-running spares it"
+	advice := "use -leave-running to keep them"
 	if jobs {
-		advice = "a script waits for it with `wait`, and " + advice
+		advice = "end the script with `wait` to let them finish, or " + advice
 	}
 	names := proc.NamesOf(proc.Family(c.group, nil))
 	c.signalAll(unix.SIGTERM)
 	if names != "" {
-		show.Notice("ended what the command had left running: %s; %s", names, advice)
+		show.Notice("terminated processes that the command left running: %s; %s", names, advice)
 	}
 }
 
@@ -133,7 +133,7 @@ func (c *child) warn(now time.Duration) {
 		c.killed = now
 	case now > c.killed+time.Second && !c.warned:
 		c.warned = true
-		show.Notice("waiting for processes that hang in the kernel, where SIGKILL does not end them: %s", proc.NamesOf(proc.Family(c.group, nil)))
+		show.Notice("waiting for processes that are stuck in the kernel and survived SIGKILL: %s", proc.NamesOf(proc.Family(c.group, nil)))
 	}
 }
 

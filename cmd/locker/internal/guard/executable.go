@@ -22,7 +22,7 @@ import (
 func Executable(command string) (path string, err error) {
 	if path, err = lookPath(command); err != nil {
 		if strings.ContainsAny(command, " |&;<>$*") {
-			err = fmt.Errorf("%w; a command line for a shell comes after sh -c", err)
+			err = fmt.Errorf("%w; to run a shell command line, use sh -c", err)
 		}
 		return "", err
 	}
@@ -31,9 +31,9 @@ func Executable(command string) (path string, err error) {
 		interpreter := fields[0]
 		if _, err := lookPath(interpreter); err != nil {
 			if strings.HasSuffix(interpreter, "\r") {
-				err = fmt.Errorf("the line ends of the script are those of Windows: %w", fs.ErrNotExist)
+				err = fmt.Errorf("script has Windows (CRLF) line endings: %w", fs.ErrNotExist)
 			}
-			return "", fmt.Errorf("%s needs an interpreter: %s: %w", path, show.Text(interpreter), err)
+			return "", fmt.Errorf("%s: bad interpreter: %s: %w", path, show.Text(interpreter), err)
 		}
 	}
 	return path, nil

@@ -20,7 +20,7 @@ var ownNumbers = []string{"WATCHDOG_PID", "LISTEN_PID", "SYSTEMD_EXEC_PID"}
 // `locker run`, and the command.
 func Gate(args []string) error {
 	if len(args) < 2 {
-		return exit.Usagef("%s is for `locker run` only", proc.GateArg)
+		return exit.Usagef("%s is for internal use by `locker run`", proc.GateArg)
 	}
 	if os.Getenv("LISTEN_PID") == args[0] {
 		os.Unsetenv("LISTEN_PIDFDID") // systemd 258 also identifies the process by its pidfd; without the variable the number is enough

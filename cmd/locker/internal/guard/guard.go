@@ -30,7 +30,7 @@ func init() { runtime.LockOSThread() }
 func Main(args []string) error {
 	fd, err := strconv.Atoi(strings.Join(args, " "))
 	if err != nil {
-		return exit.Usagef("%s is for `locker run` only", proc.GuardArg)
+		return exit.Usagef("%s is for internal use by `locker run`", proc.GuardArg)
 	}
 	unix.CloseOnExec(fd)
 	debug.SetTraceback("crash") // ends a crash with a signal: exit status 2 could come from the command
@@ -38,12 +38,12 @@ func Main(args []string) error {
 	// instead.
 	Notify(make(chan os.Signal, 1), unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT, unix.SIGPIPE, unix.SIGTSTP, unix.SIGTTIN)
 	if err := proc.AdoptOrphans(); err != nil {
-		return fmt.Errorf("guard the command: %w", err)
+		return fmt.Errorf("set up guard process: %w", err)
 	}
 	socket := os.NewFile(uintptr(fd), proc.GuardArg)
 	orders, err := newInbox(socket)
 	if err != nil {
-		return fmt.Errorf("guard the command: %w", err)
+		return fmt.Errorf("set up guard process: %w", err)
 	}
 	var leave bool
 	var words int
@@ -53,7 +53,7 @@ func Main(args []string) error {
 		_, err = fmt.Fscanf(orders.lines, "%q\n", &argv[i])
 	}
 	if err != nil {
-		return fmt.Errorf("`locker run` has ended before the command began: %w", err)
+		return fmt.Errorf("`locker run` exited before the command started: %w", err)
 	}
 	var first order
 	for proc.Clock() >= first.deadline {

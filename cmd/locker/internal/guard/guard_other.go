@@ -10,4 +10,4 @@ func Main([]string) error { return ErrUnsupported }
 
 func Gate([]string) error { return ErrUnsupported }
 
-var ErrUnsupported = errors.New("run needs process groups and their signals, which this system has not: it could not keep its word")
+var ErrUnsupported = errors.New("run is not supported on this platform: it requires Unix process groups")

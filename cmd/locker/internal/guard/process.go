@@ -38,11 +38,11 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 		g.spared = proc.Family(0, nil)
 	}
 	if err := proc.AdoptOrphans(); err != nil {
-		return nil, fmt.Errorf("start the guard: %w", err)
+		return nil, fmt.Errorf("start guard process: %w", err)
 	}
 	sockets, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0)
 	if err != nil {
-		return nil, fmt.Errorf("start the guard: %w", err)
+		return nil, fmt.Errorf("start guard process: %w", err)
 	}
 	defer unix.Close(sockets[1]) // the guard inherits it
 	unix.CloseOnExec(sockets[0])
@@ -58,7 +58,7 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 	}
 	if err != nil {
 		g.orders.Close()
-		return nil, fmt.Errorf("start the guard: %w", err)
+		return nil, fmt.Errorf("start guard process: %w", err)
 	}
 	signal.Ignore(unix.SIGTTOU) // stops processes in the background that write to the terminal
 	go func() {
@@ -96,7 +96,7 @@ func (g *Process) send(o order) {
 func (g *Process) Result() error {
 	switch code := g.cmd.ProcessState.ExitCode(); {
 	case code < 0:
-		return exit.Failure{Status: exit.Other, Text: "the command was killed, because its guard has ended: " + g.cmd.ProcessState.String()}
+		return exit.Failure{Status: exit.Other, Text: "the command was killed because its guard process died: " + g.cmd.ProcessState.String()}
 	case code > 0:
 		if _, s := g.answers(); s != 0 {
 			return exit.BySignal(s)
@@ -148,5 +148,5 @@ func (g *Process) killAll() {
 			unix.Wait4(pid, nil, unix.WNOHANG, nil)
 		}
 	}
-	show.Notice("left processes that hang in the kernel, and may still finish a write: %s", proc.NamesOf(proc.Family(group, g.spared)))
+	show.Notice("gave up on processes that are stuck in the kernel and may still complete a write: %s", proc.NamesOf(proc.Family(group, g.spared)))
 }

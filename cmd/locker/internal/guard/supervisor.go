@@ -131,9 +131,9 @@ func (s *supervisor) mustKill(now time.Duration) bool {
 func (s *supervisor) result() error {
 	switch {
 	case s.late && !s.ending: // when ending, `locker run` reports the reason itself
-		return exit.Failure{Status: exit.Lost, Text: "the command was killed, because `locker run` did not confirm the locks in time"}
+		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` did not confirm in time that it still held the locks"}
 	case s.alone:
-		return exit.Failure{Status: exit.Lost, Text: "the command was killed, because `locker run` was"}
+		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` died"}
 	}
 	return s.child.result
 }

@@ -55,6 +55,15 @@ func (j Job) LastSuccess() string {
 	}
 }
 
+// SuccessPhrase is like [Job.LastSuccess], but worded to follow "last succeeded" in a message. The
+// job must have succeeded.
+func (j Job) SuccessPhrase() string {
+	if j.Success.Ended.IsZero() {
+		return "for tick " + ShowTick(j.Success.Tick)
+	}
+	return "at " + j.LastSuccess()
+}
+
 // Failing describes since when the job has been failing. It is empty unless the last run failed.
 func (j Job) Failing() string {
 	switch {

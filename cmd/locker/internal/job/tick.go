@@ -42,7 +42,7 @@ func TickOf(now time.Time, every, from time.Duration) time.Time {
 
 // ClockError says that a tick is before the end of the numbers.
 func ClockError(tick time.Time) error {
-	return fmt.Errorf("%s is before 1971; check the clock of this host", tick.Format(time.DateOnly))
+	return fmt.Errorf("%s is before 1971; check this host's clock", tick.Format(time.DateOnly))
 }
 
 // ParseTick reads a number, a time with its zone, or a date. A date stands for its beginning on the
@@ -50,7 +50,7 @@ func ClockError(tick time.Time) error {
 func ParseTick(text string) (tick time.Time, err error) {
 	if number, err := strconv.ParseUint(text, 10, 64); err == nil || errors.Is(err, strconv.ErrRange) {
 		if number > maxNumber {
-			return tick, fmt.Errorf("the number %s has more than 16 digits", text)
+			return tick, fmt.Errorf("numeric tick %s must not exceed 16 digits", text)
 		}
 		return time.Unix(0, int64(number)), nil
 	}
@@ -65,5 +65,5 @@ func ParseTick(text string) (tick time.Time, err error) {
 		}
 		return tick, nil
 	}
-	return tick, fmt.Errorf("%q is neither a date like 2006-01-02 nor a time like 2006-01-02T15:04:05+01:00 nor a number", text)
+	return tick, fmt.Errorf("%q is not a date (2006-01-02), a timestamp (2006-01-02T15:04:05+01:00) or a number", text)
 }

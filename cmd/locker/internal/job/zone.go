@@ -58,5 +58,5 @@ func zoneOf(tz string) (*time.Location, error) {
 			return zone, nil
 		}
 	}
-	return nil, fmt.Errorf("TZ=%q is neither a zone such as Europe/Berlin nor in the notation of POSIX, such as CET-1CEST", tz)
+	return nil, fmt.Errorf("unknown time zone TZ=%q; use a name such as Europe/Berlin or a POSIX rule such as CET-1CEST", tz)
 }

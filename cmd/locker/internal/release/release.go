@@ -73,7 +73,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 		return gone
 	}
 	if terminal.Is(os.Stderr) && !full {
-		fmt.Fprintln(os.Stderr, "locker: the lock comes free when its holder has noticed the loss, within", within)
+		fmt.Fprintln(os.Stderr, "locker: waiting for the holder to notice the loss; the lock will be free within", within)
 	}
 	interrupted := finishFirst(within)
 	var noticing sync.WaitGroup
@@ -87,7 +87,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	}
 	noticing.Wait()
 	if stuck.Load() {
-		fmt.Fprintln(os.Stderr, "locker: the holder has gone on renewing its lease. If it is a `locker run`, its command may have processes that SIGKILL does not end, and that go on beside the next holder.")
+		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease; if it is a `locker run`, some of its processes may have survived SIGKILL and may run alongside the next holder")
 	}
 	if !full {
 		if _, err := c.Etcd.Revoke(limit(), own); err != nil { // deletes the keys
@@ -110,7 +110,7 @@ func finishFirst(within time.Duration) (interrupted func() error) {
 		case s := <-signals:
 			signal.Stop(signals)
 			err = exit.BySignal(s.(syscall.Signal))
-			fmt.Fprintln(os.Stderr, "locker: the lock was taken away already, and comes free within", within, "at the latest; the next Ctrl-C leaves it taken for longer")
+			fmt.Fprintln(os.Stderr, "locker: the release is already in progress and will finish within "+within.String()+"; press Ctrl-C again to exit now, which keeps the lock held for longer")
 		case <-done:
 			signal.Stop(signals)
 		}
@@ -124,7 +124,7 @@ func finishFirst(within time.Duration) (interrupted func() error) {
 
 // NewHolderError reports that a lock was left alone because its holder has changed.
 func NewHolderError(h state.Holder) error {
-	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s has another holder now, and was not touched", show.Text(cmp.Or(h.RWLock, h.Name)))}
+	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s was not released because its holder has changed", show.Text(cmp.Or(h.RWLock, h.Name)))}
 }
 
 // Delete deletes a key without a lease, unless it has changed since it was read.

@@ -35,7 +35,7 @@ func TestDetached_NewHolder(t *testing.T) {
 		next := detach(t, server, c)
 		err := Detached(c, old)
 		require.Equal(t, exit.Denied, exit.StatusOf(err))
-		require.EqualError(t, err, "doc has another holder now, and was not touched")
+		require.EqualError(t, err, "doc was not released because its holder has changed")
 		_, err = c.Locks.Extend(t.Context(), "doc", next.Token)
 		require.NoError(t, err)
 

@@ -63,11 +63,11 @@ func place(c *connect.Conn, waiters []keys.Waiter) string {
 	})
 	switch before {
 	case 0:
-		return "this run is next"
+		return "next in the queue"
 	case -1:
 		before = len(waiters)
 	}
-	return fmt.Sprintf("before us in the queue: %d", before)
+	return fmt.Sprintf("%d ahead in the queue", before)
 }
 
 // follow says who holds a lock, and how many clients are before this program in the queue, until

@@ -36,8 +36,8 @@ func TestAnnouncer(t *testing.T) {
 		say.acquired()
 		synctest.Wait()
 	})
-	require.Regexp(t, `^locker: waiting for job, held by first; this run is next
-locker: waiting for job for 5m1s, held by first; this run is next
+	require.Regexp(t, `^locker: waiting for job, held by first; next in the queue
+locker: waiting for job for 5m1s, held by first; next in the queue
 locker: waiting for job for 11m\d+s
 locker: acquired job after 12m\d+s
 $`, stderr())
@@ -57,8 +57,8 @@ func TestAnnouncer_Detached(t *testing.T) {
 		stop()
 		synctest.Wait()
 	})
-	require.Regexp(t, `^locker: waiting for job, held by first, detached, expires in 6m5\ds; this run is next
-locker: waiting for job for 5m1s, held by first, detached, expires in 1m5\ds; this run is next
+	require.Regexp(t, `^locker: waiting for job, held by first, detached, expires in 6m5\ds; next in the queue
+locker: waiting for job for 5m1s, held by first, detached, expires in 1m5\ds; next in the queue
 $`, stderr())
 }
 

@@ -25,17 +25,17 @@ func (o *Options) split(args []string) error {
 		return exit.Usagef("%s starts with a typographic dash; retype it with - or --, or add -force-names if it is a lock name", show.Text(cli.WithoutValue(names[i])))
 	}
 	if len(names) == 0 || len(argv) == 0 {
-		return exit.Usagef("run takes the names of locks, then --, then a command; see locker run -h")
+		return exit.Usagef("missing lock name or command: expected NAME... -- COMMAND; see locker run -h")
 	}
 	if program := remoteProgram(names); program != "" && !o.forceNames {
-		return exit.Usagef("missing -- before %s: it would be a lock name, and %s would run on this host; add -force-names if that is intended", show.Text(program), show.Text(argv[0]))
+		return exit.Usagef("missing -- before %s: it would be treated as a lock name, and %s would run on this host; add -force-names if that is intended", show.Text(program), show.Text(argv[0]))
 	}
 	// Unlike the other subcommands, run rejects flags after a name. They may come from a variable
 	// that holds a name, or belong to a command whose -- is missing, and -s or -n would then
 	// silently weaken the lock.
 	for _, name := range names {
 		if strings.HasPrefix(name, "-") {
-			return exit.Usagef("flags come before the lock names: move %s there, or, if it belongs to the command, put -- before the command", show.Text(cli.WithoutValue(name)))
+			return exit.Usagef("flag %s must come before the lock names; if it belongs to the command, put -- before the command", show.Text(cli.WithoutValue(name)))
 		}
 	}
 	o.names, o.argv = names, argv

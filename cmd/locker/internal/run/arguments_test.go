@@ -15,7 +15,7 @@ import (
 
 func TestSplit_Slips(t *testing.T) {
 	for names, want := range map[string]string{
-		"cleanup ssh db-2":                "missing -- before ssh: it would be a lock name, and rm would run on this host",
+		"cleanup ssh db-2":                "missing -- before ssh: it would be treated as a lock name, and rm would run on this host",
 		"a b sudo ssh db-2":               "missing -- before ssh:",
 		"cleanup gcloud compute ssh db-2": "missing -- before ssh:",
 		"ssh db-2":                        "missing -- before ssh:",
@@ -71,7 +71,7 @@ func TestSplit_ProgramOutsideBin(t *testing.T) {
 func TestSplit_FlagAfterName(t *testing.T) {
 	for _, names := range []string{"a -try", "a -s", "a --password=secret", "a kubectl -n prod exec db-0"} {
 		err := (&Options{forceNames: true}).split(strings.Fields(names + " -- ls"))
-		require.ErrorContains(t, err, "flags come before the lock names", names)
+		require.ErrorContains(t, err, "must come before the lock names", names)
 		require.NotContains(t, err.Error(), "secret")
 	}
 }

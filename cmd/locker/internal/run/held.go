@@ -100,10 +100,10 @@ func (h *held) releaseAll() (lost error) {
 		return r
 	})
 	if !ended {
-		r.unanswered = errors.New("etcd does not answer")
+		r.unanswered = errors.New("etcd is not responding")
 	}
 	if r.lost == nil && r.unanswered != nil && len(h.reports) > 0 && !h.failed {
-		fmt.Fprintln(os.Stderr, "locker: the locks come free at the end of their lease:", strings.TrimPrefix(r.unanswered.Error(), "locker: "))
+		fmt.Fprintln(os.Stderr, "locker: release failed, so the locks stay held until their lease expires:", strings.TrimPrefix(r.unanswered.Error(), "locker: "))
 	}
 	return r.lost
 }

@@ -30,13 +30,13 @@ func (h *held) runOnce(o Options, run func() error) error {
 	}
 	if job.IsNumber(o.tick) == job.IsNumber(h.job.Tick) && !o.tick.After(h.job.Tick) {
 		if later := o.laterThan(h.job.Tick); later != "" || o.talks() {
-			show.Notice("%s was run for %s already%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, h.forgetting(o.names[0]))
+			show.Notice("%s already ran for tick %s%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, h.forgetting(o.names[0]))
 		}
 		return nil
 	}
 	began := time.Now()
 	if ago := began.Sub(h.job.Success.Began); o.every > cli.Duration(time.Hour) && ago < time.Duration(o.every/2) {
-		show.Notice("%s has also run %s ago, in the interval before; if that happens each time, begin the intervals of -every at another hour, as with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
+		show.Notice("%s also ran %s ago, in the previous interval; if this happens every time, shift the -every intervals, for example with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
 	}
 	if err := run(); err != nil {
 		// Only monitoring needs the record of a failure, so it gets one attempt and its error is
@@ -48,7 +48,7 @@ func (h *held) runOnce(o Options, run func() error) error {
 		return err
 	}
 	if err := h.finish(o, began); err != nil {
-		return fmt.Errorf("%s has ended, and may run again for this tick: %w", o.argv[0], err)
+		return fmt.Errorf("%s succeeded, but the tick may not have been recorded, so it may run again: %w", o.argv[0], err)
 	}
 	return nil
 }
@@ -61,9 +61,9 @@ func (o *Options) laterThan(last time.Time) string {
 	case !last.After(o.tick):
 		return ""
 	case job.IsNumber(last) && o.tick.UnixNano() < last.UnixNano()/2:
-		return fmt.Sprintf(", which is later than %s; ticks must grow for ever, which the number of a week or a day does not: use -every or a date", job.ShowTick(o.tick))
+		return fmt.Sprintf(", which is later than %s; ticks must always increase, so use -every or a date instead of a week or day number", job.ShowTick(o.tick))
 	case o.every > 0:
-		return fmt.Sprintf(", which is later than %s; compare the clocks and time zones of the hosts", job.ShowTick(o.tick))
+		return fmt.Sprintf(", which is later than %s; check that the clocks and time zones of all hosts agree", job.ShowTick(o.tick))
 	}
 	return ", which is later than " + job.ShowTick(o.tick)
 }
@@ -79,7 +79,7 @@ func (h *held) overdue(ctx context.Context, o Options) string {
 	if err != nil || !last.HasSucceeded() || job.IsNumber(last.Tick) || !last.Tick.Before(before) {
 		return ""
 	}
-	return last.LastSuccess()
+	return last.SuccessPhrase()
 }
 
 // finish records a successful run. It retries for as long as the lock is held, because otherwise
@@ -130,8 +130,8 @@ func (h *held) record(u keys.Update) error {
 func (h *held) readJob(ctx context.Context, o Options) (last job.Job, err error) {
 	last, err = state.Job(ctx, h.Conn, o.names[0])
 	if err == nil && time.Until(last.Tick) > keys.MaxAhead {
-		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s was run for %s, which is more than an hour ahead of the clock of this host. "+
-			"If this clock is right, another one was wrong, and this command lets the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.forgetting(o.names[0]))}
+		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s already ran for tick %s, which is more than an hour ahead of this host's clock; "+
+			"if this clock is correct, the tick came from a wrong clock; to let the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.forgetting(o.names[0]))}
 	}
 	return last, err
 }

@@ -66,7 +66,7 @@ func NewOptions(flags *flag.FlagSet) *Options {
 
 func (o *Options) setSlots(text string) (err error) {
 	if o.slots, err = strconv.Atoi(text); err != nil || o.slots < 1 {
-		return errors.New("a semaphore has at least one slot; to give up at once if a lock is taken, use -try")
+		return errors.New("must be a number of semaphore slots, at least 1; to fail instead of waiting for a lock, use -try")
 	}
 	return nil
 }
@@ -84,7 +84,7 @@ func (o *Options) setTTL(text string) error {
 func (o *Options) setBusy(text string) (err error) {
 	status, err := strconv.ParseUint(text, 10, 8)
 	if err != nil {
-		return errors.New("an exit status is a number from 0 to 255")
+		return errors.New("must be a number from 0 to 255")
 	}
 	o.busy, o.quiet = int(status), true
 	return nil
@@ -129,34 +129,34 @@ func (o *Options) complete(args []string, defaultValue string) error {
 	o.try = o.try || o.waitSet && o.wait == 0 // as flock -w 0
 	switch {
 	case slices.Contains(o.names, ""):
-		return exit.Usagef("the name of a lock is empty")
+		return exit.Usagef("lock name must not be empty")
 	case len(slices.Compact(slices.Sorted(slices.Values(o.names)))) < len(o.names):
-		return exit.Usagef("a name is given twice")
+		return exit.Usagef("duplicate lock name")
 	case o.shared && o.exclusive:
-		return exit.Usagef("-s and -x contradict each other")
+		return exit.Usagef("-s and -x are mutually exclusive")
 	case o.slots > 0 && (o.shared || o.exclusive):
-		return exit.Usagef("-n is for a semaphore, and cannot be combined with -s or -x")
+		return exit.Usagef("-n selects a semaphore and cannot be combined with -s or -x")
 	case o.shared && (o.every != 0 || !o.tick.IsZero()):
-		return exit.Usagef("-s cannot be combined with -once or -every, because several readers may run at a time")
+		return exit.Usagef("-s cannot be combined with -once or -every because readers run concurrently")
 	case o.slots > 0 && len(o.names) > 1:
-		return exit.Usagef("-n takes one name: the name of the semaphore")
+		return exit.Usagef("-n requires exactly one semaphore name")
 	case o.slots > 0 && (o.every != 0 || !o.tick.IsZero()):
 		return exit.Usagef("-n cannot be combined with -once or -every")
 	case o.try && o.wait != 0:
-		return exit.Usagef("-try and -wait contradict each other")
+		return exit.Usagef("-try and -wait are mutually exclusive")
 	case o.wait < 0:
-		return exit.Usagef("-wait %v is less than nothing", o.wait)
+		return exit.Usagef("-wait %v must not be negative", o.wait)
 	case o.every < 0:
-		return exit.Usagef("-every %v is less than 0", o.every)
+		return exit.Usagef("-every %v must not be negative", o.every)
 	case o.from < 0 || o.from > 0 && o.from >= o.every:
-		return exit.Usagef("-from must be less than -every")
+		return exit.Usagef("-from must be less than -every and must not be negative")
 	case o.ttl < cli.Duration(2*time.Second) || o.ttl%cli.Duration(time.Second) != 0:
-		return exit.Usagef("-ttl %v is not a number of whole seconds of at least 2", o.ttl)
+		return exit.Usagef("-ttl %v must be a whole number of seconds, at least 2", o.ttl)
 	case o.grace < 0:
-		return exit.Usagef("-grace %v is less than nothing", o.grace)
+		return exit.Usagef("-grace %v must not be negative", o.grace)
 	case o.grace > o.ttl*2/5: // what is left must be enough for a renewal, and for another try
 		most := o.ttl * 2 / 5
-		return exit.Usagef("-grace %v must be at most 2/5 of -ttl %v, which is %v", o.grace, o.ttl, most)
+		return exit.Usagef("-grace %v must be at most %v (2/5 of -ttl %v)", o.grace, most, o.ttl)
 	}
 	return o.completeTick()
 }
@@ -179,7 +179,7 @@ func (o *Options) unitWarnings(verbose bool) (warnings []string) {
 func (o *Options) completeTick() error {
 	switch {
 	case o.every > 0 && !o.tick.IsZero():
-		return exit.Usagef("-every and -once contradict each other")
+		return exit.Usagef("-every and -once are mutually exclusive")
 	case o.every > cli.Duration(time.Hour) && job.ErrZone != nil:
 		return exit.Usagef("%v", job.ErrZone)
 	case o.every > 0:
@@ -189,10 +189,10 @@ func (o *Options) completeTick() error {
 	case o.tick.IsZero():
 		return nil
 	case time.Until(o.tick) > keys.MaxAhead:
-		return exit.Usagef("the tick %s is more than an hour ahead of the clock of this host", job.ShowTick(o.tick))
+		return exit.Usagef("tick %s is more than an hour ahead of this host's clock", job.ShowTick(o.tick))
 	}
 	if len(o.names) > 1 {
-		return exit.Usagef("-once and -every take one lock, which has the name of the job")
+		return exit.Usagef("-once and -every require exactly one lock name, which identifies the job")
 	}
 	return nil
 }

@@ -74,7 +74,7 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 // `locker run NAME -- pg_dump >db.sql`, the shell empties the file before this program begins.
 func reportEmptied() {
 	if file := proc.Emptied(); file != "" {
-		show.Notice("the command did not run, and the shell has emptied %s for its output; to keep that file, let the command open it: -- sh -c 'COMMAND >FILE'", file)
+		show.Notice("the command did not run, but the shell's redirection already truncated %s; to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'", file)
 	}
 }
 
@@ -118,7 +118,7 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 		if err == nil { // after an error the guard keeps the deadline that it has
 			var left time.Duration
 			if left, err = h.tend(o, g); err != nil {
-				err = fmt.Errorf("%s was ended%s: %w", o.argv[0], o.elsewhere(), err)
+				err = fmt.Errorf("%s was terminated%s: %w", o.argv[0], o.elsewhere(), err)
 				over = time.After(left)
 			}
 		}
@@ -154,7 +154,7 @@ func (o *Options) elsewhere() string {
 	if filepath.Base(o.argv[0]) != "ssh" || slices.Contains(o.argv, "-tt") {
 		return ""
 	}
-	return ", and its command may go on over there, which ssh -tt prevents"
+	return " (the remote command may still be running; use ssh -tt to prevent this)"
 }
 
 // noticed says that a signal has ended the command, and returns the error of that. It says nothing
@@ -166,9 +166,9 @@ func (h *held) noticed(command string, err error) error {
 	}
 	why := ""
 	if ended == exit.BySignal(unix.SIGKILL) {
-		why = ", which the kernel sends if memory runs out"
+		why = ", possibly from the out-of-memory (OOM) killer"
 	}
-	show.Notice("%s was ended by %s%s", command, unix.SignalName(syscall.Signal(ended)), why)
+	show.Notice("%s was terminated by %s%s", command, unix.SignalName(syscall.Signal(ended)), why)
 	return err
 }
 

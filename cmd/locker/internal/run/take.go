@@ -40,7 +40,7 @@ func take(ctx context.Context, settings *connect.Settings, o Options) (*held, er
 			return h, err
 		}
 		if !again && !say.silent {
-			say.say("trying again: " + strings.TrimPrefix(err.Error(), "locker: "))
+			say.say("retrying: " + strings.TrimPrefix(err.Error(), "locker: "))
 		}
 		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute))) // etcd may be busy with the logins of other runs
 		select {
@@ -119,9 +119,9 @@ func (t *taking) Wait(i int) error {
 	lock, queue := t.locking(name, t.o)
 	switch byCallers := t.heldByCallers(t.ctx, queue, t.o); {
 	case byCallers && t.o.slots > 0:
-		return t.o.denied(fmt.Sprintf("every slot of %s is held by a `locker run` that has started this one", show.Text(name)))
+		return t.o.denied(fmt.Sprintf("every slot of %s is held by a parent `locker run`; waiting would deadlock", show.Text(name)))
 	case byCallers:
-		return t.o.denied(fmt.Sprintf("%s is held by the `locker run` that has started this one", show.Text(name)))
+		return t.o.denied(fmt.Sprintf("%s is held by a parent `locker run`; waiting would deadlock", show.Text(name)))
 	}
 	waiting, end := context.WithCancel(t.ctx)
 	defer end()
@@ -180,7 +180,7 @@ func (t *taking) keep(n int) {
 		t.forget = append(t.forget, cancel)
 		t.tokens[slices.Index(t.o.names, name)] = r.Token
 		if other := t.tried[i].other; other != "" {
-			t.say.say(fmt.Sprintf("%s is also held by %s; for the two to exclude each other, readers need -s and writers -x", show.Text(name), other))
+			t.say.say(fmt.Sprintf("%s is also held by %s; a plain lock and a read-write lock do not exclude each other, so use -s for readers and -x for writers", show.Text(name), other))
 		}
 	}
 }
@@ -194,11 +194,11 @@ func (h *held) denied(ctx context.Context, o Options, text string, detached bool
 	case last == "":
 		return o.denied(text)
 	case detached:
-		text += ", and the job is overdue"
+		text += "; the job is overdue"
 	default:
-		text += ", and may hang"
+		text += "; the holder may be hung, and the job is overdue"
 	}
-	return exit.Failure{Status: o.busy, Text: text + ": the last finished run was " + last}
+	return exit.Failure{Status: o.busy, Text: text + ": it last succeeded " + last}
 }
 
 // otherKind returns a client that holds the lock of a name while this run is a reader or a writer
@@ -255,7 +255,7 @@ func (h *held) holderText(ctx context.Context, name, queue string, o Options) (t
 	case len(holders) == 0:
 		return fmt.Sprintf("%s is held by another client", show.Text(name)), false
 	case o.shared && holders[0].Mode == state.Reading:
-		return fmt.Sprintf("%s is held by %s, and a writer waits for it", show.Text(name), holders[0]), false
+		return fmt.Sprintf("%s is held by %s, and a writer is waiting", show.Text(name), holders[0]), false
 	}
 	return fmt.Sprintf("%s is held by %s", show.Text(name), holders[0]), false
 }

@@ -51,7 +51,7 @@ func TestTaking_Detached(t *testing.T) {
 		_, err = server.Etcd().Put(t.Context(), keys.Tick("job"), "1999-01-01T00:00:00Z")
 		require.NoError(t, err)
 		run.o.every, run.o.tick = cli.Duration(24*time.Hour), time.Now()
-		require.Regexp(t, `expires in \w+, and the job is overdue: the last finished run was for `, run.Wait(0).Error())
+		require.Regexp(t, `expires in \w+; the job is overdue: it last succeeded for tick `, run.Wait(0).Error())
 	})
 }
 

@@ -38,7 +38,7 @@ func (l Lifetime) String() string {
 	case l.Detached:
 		return "expires in " + show.Remaining(l.ExpiresIn())
 	case l.Silent():
-		return "silent " + show.Duration(l.Age)
+		return "unresponsive " + show.Duration(l.Age)
 	case l.Reset:
 		return "unknown"
 	}

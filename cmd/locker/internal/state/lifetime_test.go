@@ -42,8 +42,8 @@ func TestTracker_Election(t *testing.T) {
 		want     map[time.Duration]string // at some times, in seconds since the grant
 	}{
 		"alive":            {false, 45, map[time.Duration]string{44: `^\ds ago`, 46: "unknown", 58: "unknown", 62: `^\ds ago`, 98: `^1\ds ago`}},
-		"dead for long":    {true, 45, map[time.Duration]string{44: "silent 4", 46: "silent 4", 58: "silent 5", 90: "silent 1m"}},
-		"dead for a while": {true, 15, map[time.Duration]string{14: `^1\ds ago`, 16: "unknown", 44: "unknown", 50: "silent 3"}},
+		"dead for long":    {true, 45, map[time.Duration]string{44: "unresponsive 4", 46: "unresponsive 4", 58: "unresponsive 5", 90: "unresponsive 1m"}},
+		"dead for a while": {true, 15, map[time.Duration]string{14: `^1\ds ago`, 16: "unknown", 44: "unknown", 50: "unresponsive 3"}},
 	} {
 		t.Run(what, func(t *testing.T) {
 			simnet.Run(t, func(t *testing.T) {

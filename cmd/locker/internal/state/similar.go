@@ -62,7 +62,7 @@ func Similar(c *connect.Conn, name string) string {
 // similar names.
 func Hint(c *connect.Conn, name string, free error) error {
 	if slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name)); len(slots)+len(waiters) > 0 {
-		return fmt.Errorf("%w; to see the slots of the semaphore: %s", free, c.Command("list", name))
+		return fmt.Errorf("%w; to list the slots of the semaphore with this name, run: %s", free, c.Command("list", name))
 	}
 	return fmt.Errorf("%w%s", free, Similar(c, name))
 }

@@ -33,7 +33,7 @@ func OpenScreen() (*Screen, error) {
 	_, err := unix.IoctlGetTermios(int(os.Stdout.Fd()), getSettings)
 	settings, errIn := unix.IoctlGetTermios(Controlling(), getSettings)
 	if cmp.Or(err, errIn) != nil || os.Getenv("TERM") == "dumb" {
-		return nil, exit.Usagef("locker top needs a terminal; locker list shows the locks once")
+		return nil, exit.Usagef("locker top requires a terminal; use locker list instead")
 	}
 	s := &Screen{Typed: make(chan string), settings: *settings, end: make(chan struct{})}
 	settings.Lflag &^= unix.ICANON | unix.ECHO

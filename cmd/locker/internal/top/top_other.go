@@ -9,5 +9,5 @@ import (
 )
 
 func Run(*connect.Settings, string) error {
-	return errors.New("top needs a terminal of Unix; locker list shows the locks once")
+	return errors.New("top is not supported on this platform: it requires a Unix terminal; use locker list instead")
 }

@@ -131,13 +131,13 @@ func TestView_Rows(t *testing.T) {
 	require.Equal(t, []string{
 		"02:03:00|8 held, 4 waiting, 1 blocked|q: quit",
 		"NAME|HOLDER|HELD|WAITING|RENEWED|LAST RUN",
-		"doc|2 readers: r2|>3m|2: writer w >3m|silent 11s",
+		"doc|2 readers: r2|>3m|2: writer w >3m|unresponsive 11s",
 		"pool|2 slots|>3m|1: p3 >3m|4s ago",
 		"|#0|p0|>3m|4s ago",
 		"|#2|p2|>3m|2s ago",
 		"stuck|no lease: x|1: e >3m|never",
 		"old|a|>3m|unknown|tick 2h ago",
-		"feed|2/4: f2|>3m|silent 9s",
+		"feed|2/4: f2|>3m|unresponsive 9s",
 		"new|n|2m|expired",
 		"backup|last: db-2|3m ago",
 		"mail|tick 52",
@@ -145,7 +145,7 @@ func TestView_Rows(t *testing.T) {
 	require.Equal(t, []int64{0xa, 0xf, 0xb1, 0xb2, 0xc0, 0xc2, 0xd1, 0xd2}, v.visibleLeases())
 
 	v.lifetimes[0xc0] = renewedAgo(8)
-	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|silent 8s", screen(t, v, 80, 11, 3*time.Minute)[3], "no room for the slots")
+	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|unresponsive 8s", screen(t, v, 80, 11, 3*time.Minute)[3], "no room for the slots")
 }
 
 // The longest expiry fits in 80 columns along with every other column.
