@@ -40,8 +40,9 @@ func main() {
 	for _, title := range []string{"CONNECTION", "ENVIRONMENT", "EXIT STATUS", "EXAMPLES"} {
 		fmt.Printf(".SH %s\n%s", title, page[title])
 	}
-	fmt.Print(".SH FILES\n/etc/locker.conf names the endpoints for all users of a host.\n" +
-		".SH SEE ALSO\nThe pages command.md and operations.md are in /usr/share/doc/locker, and in docs of https://github.com/PumpkinSeed/locker.\n")
+	fmt.Print(".SH FILES\n.TP\n\\fB/etc/locker.conf\\fP\nSystem\\-wide connection settings. See ENVIRONMENT.\n" +
+		".SH SEE ALSO\nThe full manual is in /usr/share/doc/locker and at https://github.com/PumpkinSeed/locker/tree/master/docs.\n" +
+		"See command.md for the CLI, operations.md for etcd setup, and troubleshooting.md for errors.\n")
 }
 
 // help returns the sections of a help text by their titles, in the format of man.

@@ -3,10 +3,10 @@ name: locker
 version: ${VERSION}
 arch: ${ARCH}
 description: |-
-  distributed locks on etcd, at a shell
-  Of all hosts with the same job, one runs it at a time, even if hosts,
-  networks or members of etcd fail. The command also shows who holds which
-  lock, and checks when a job has last succeeded.
+  run commands under distributed locks on etcd
+  locker is like flock(1) for a cluster: it runs a job on only one host at a
+  time, even through host crashes, network partitions and etcd member failures.
+  It also shows who holds each lock, and checks when a job last succeeded.
 homepage: https://github.com/PumpkinSeed/locker
 maintainer: The locker authors <PumpkinSeed@users.noreply.github.com>
 license: MIT
