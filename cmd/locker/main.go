@@ -1,14 +1,27 @@
-// Command locker runs commands while it holds distributed locks on etcd, and shows who holds which
-// lock.
+// Locker runs commands under distributed locks on etcd, like flock(1) across several hosts. It also
+// shows who holds each lock and monitors scheduled jobs.
 //
-//	locker run NAME... -- COMMAND ARG...
-//	locker list [PREFIX]
-//	locker watch NAME
-//	locker get NAME
-//	locker release -force NAME
-//	locker check NAME
+// For example, this runs a backup once a day, on whichever host gets there first:
 //
-// `locker help` describes all commands.
+//	locker run -every 24h -try nightly-backup -- backup --all
+//
+// Usage:
+//
+//	locker run NAME... -- COMMAND ARG...  run a command while holding locks
+//	locker list [PREFIX]                  list locks with their holders and waiters
+//	locker top [PREFIX]                   show a live view of locks, waiters and jobs
+//	locker watch NAME                     print a lock's holder whenever it changes
+//	locker get NAME                       print a lock's value, which identifies its holder
+//	locker release -force NAME            force-release a lock that another client holds
+//	locker check [NAME...]                check that jobs have succeeded recently
+//
+// Locker accepts etcdctl's connection flags and environment variables, such as --endpoints and
+// ETCDCTL_ENDPOINTS, and connects to 127.0.0.1:2379 by default.
+//
+// Run "locker help" for all commands and exit statuses, or "locker help COMMAND" for a command's
+// flags. The [manual] covers installation, configuration, and use with cron, systemd and CI.
+//
+// [manual]: https://github.com/PumpkinSeed/locker/blob/master/docs/command.md
 package main
 
 import (

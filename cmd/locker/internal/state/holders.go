@@ -127,8 +127,8 @@ func (h Holder) IsPlain() bool { return h.Token != 0 && h.Lease == 0 }
 // only names the client that acquired it.
 func (h Holder) IsDetached() bool { return keys.IsDetached(h.Lease) }
 
-// LeaseNote returns text to append to the holder's name, such as ", silent 12s" or ", detached,
-// expires in 4m10s". It is empty for a healthy attached holder.
+// LeaseNote returns text to append to the holder's name, such as ", unresponsive 12s" or
+// ", detached, expires in 4m10s". It is empty for a healthy attached holder.
 func (h Holder) LeaseNote() string {
 	switch {
 	case h.Lifetime.Detached:
