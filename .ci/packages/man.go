@@ -16,7 +16,7 @@ import (
 var (
 	section = regexp.MustCompile(`(?m)^([A-Z ]+)\n((?:  .*\n|\n)+)`)
 	indent  = regexp.MustCompile(`(?m)^ +`)
-	row     = regexp.MustCompile(`(?m)^  (\S.*?)(?:  +|\n {6})(\S.*)$`) // a term and its meaning
+	row     = regexp.MustCompile(`(?m)^ {2,4}(\S.*?)(?:  +|\n {6})(\S.*)$`) // a term and its meaning
 	name    = regexp.MustCompile(`(?m)^\\fBlocker (\w+)`)
 
 	// Without the escapes, man replaces some characters, and readers cannot copy the commands.
