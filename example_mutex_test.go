@@ -1,9 +1,13 @@
 package locker_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log"
+	"os"
+	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -11,17 +15,18 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// underMutex calls work under a Mutex of etcd's client, as all replicas did before. The ctx of work
-// ends when the Mutex is lost.
+// underMutex calls work while holding a concurrency.Mutex, as the old version of the service does.
+// The context passed to work is canceled if the Mutex is lost.
 func underMutex(ctx context.Context, etcd *clientv3.Client, name string, work func(ctx context.Context) error) error {
-	session, err := concurrency.NewSession(etcd, concurrency.WithTTL(30)) // twice the TTL of the lock, which is therefore lost first
+	// Use twice the locker client's TTL, so that in an outage the locker lock is lost first.
+	session, err := concurrency.NewSession(etcd, concurrency.WithTTL(30))
 	if err != nil {
 		return err
 	}
 	defer session.Close() // releases the Mutex
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
-		<-session.Done() // lost, or closed
+		<-session.Done() // the lease expired, or session.Close was called
 		cancel()
 	}()
 	if err := concurrency.NewMutex(session, name).Lock(ctx); err != nil {
@@ -30,10 +35,15 @@ func underMutex(ctx context.Context, etcd *clientv3.Client, name string, work fu
 	return work(ctx)
 }
 
-// The first of two deploys from a Mutex to a lock. A replica has the lock, and under it the Mutex,
-// because replicas of the version before know only that. The second deploy removes the Mutex.
+// Migrate from etcd's concurrency.Mutex in two rolling deploys. In the first deploy, shown here,
+// each replica acquires the locker lock and then the Mutex, because replicas that still run the old
+// version use only the Mutex. The second deploy removes the Mutex.
 func ExampleClient_Do_fromMutex() {
-	etcd := connectEtcd()
+	endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+	etcd, err := clientv3.New(locker.Config(endpoints, 5*time.Second))
+	if err != nil {
+		log.Fatal(err)
+	}
 	defer etcd.Close()
 	client, err := locker.NewFromClient(context.Background(), etcd, 15, locker.WithPrefix("example/locks/"))
 	if err != nil {
@@ -43,12 +53,13 @@ func ExampleClient_Do_fromMutex() {
 
 	err = client.Do(context.Background(), "orders/7", "worker 7", func(ctx context.Context, _ int64) error {
 		return underMutex(ctx, etcd, "example/orders/7", func(ctx context.Context) error {
-			fmt.Println("one replica of both versions")
+			fmt.Println("holding both locks")
 			return nil
 		})
 	})
-	fmt.Println(err)
+	if err != nil {
+		log.Fatal(err)
+	}
 	// Output:
-	// one replica of both versions
-	// <nil>
+	// holding both locks
 }

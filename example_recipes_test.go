@@ -1,10 +1,13 @@
 package locker_test
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log"
+	"os"
+	"strings"
 	"testing"
 	"time"
 
@@ -15,10 +18,14 @@ import (
 )
 
 func ExampleClient_TryLock() {
-	client := connect()
+	endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+	client, err := locker.New(endpoints, 5, 15, context.Background()) // timeout and TTL in seconds
+	if err != nil {
+		log.Fatal(err)
+	}
 	defer client.Close()
-	ctx := context.Background()
 
+	ctx := context.Background()
 	report := client.TryLock(ctx, "example/try-lock", "worker 1")
 	if report.Err != nil {
 		log.Fatal(report.Err)
@@ -36,11 +43,15 @@ func ExampleClient_TryLock() {
 }
 
 func ExampleClient_Holder() {
-	client := connect()
+	endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+	client, err := locker.New(endpoints, 5, 15, context.Background()) // timeout and TTL in seconds
+	if err != nil {
+		log.Fatal(err)
+	}
 	defer client.Close()
-	ctx := context.Background()
 
-	_, err := client.Holder(ctx, "example/holder")
+	ctx := context.Background()
+	_, err = client.Holder(ctx, "example/holder")
 	if errors.As(err, new(locker.LockNotFound)) {
 		fmt.Println("the lock is free")
 	}
@@ -61,13 +72,24 @@ func ExampleClient_Holder() {
 
 // One client acquires a lock and shuts down. Another client extends and releases the lock.
 func ExampleReport_Detach() {
-	first, second := connect(), connect()
+	endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+	first, err := locker.New(endpoints, 5, 15, context.Background()) // timeout and TTL in seconds
+	if err != nil {
+		log.Fatal(err)
+	}
+	second, err := locker.New(endpoints, 5, 15, context.Background())
+	if err != nil {
+		log.Fatal(err)
+	}
 	defer second.Close()
-	ctx := context.Background()
 
+	ctx := context.Background()
 	report := first.TryLock(ctx, "example/detach", "alice")
+	if report.Err != nil {
+		log.Fatal(report.Err)
+	}
 	if report.Msg != locker.Success {
-		log.Fatal("lock not acquired: ", report.Err)
+		log.Fatal("someone else holds the lock")
 	}
 	token, err := report.Detach(ctx, time.Minute) // use this token from now on, not report.Token
 	if err != nil {
@@ -93,11 +115,19 @@ func ExampleReport_Detach() {
 
 // A long-running job yields its lock as soon as another caller is waiting for it.
 func ExampleReport_Contended() {
-	client, other := connect(), connect()
+	endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+	client, err := locker.New(endpoints, 5, 15, context.Background()) // timeout and TTL in seconds
+	if err != nil {
+		log.Fatal(err)
+	}
 	defer client.Close()
+	other, err := locker.New(endpoints, 5, 15, context.Background())
+	if err != nil {
+		log.Fatal(err)
+	}
 	defer other.Close()
-	ctx := context.Background()
 
+	ctx := context.Background()
 	batches := make(chan string)
 	process := func(_ context.Context, batch string) error {
 		fmt.Println("processed", batch)
@@ -112,7 +142,7 @@ func ExampleReport_Contended() {
 		})
 	}()
 
-	err := client.Do(ctx, "example/index", "reindexer", func(ctx context.Context, _ int64) error {
+	err = client.Do(ctx, "example/index", "reindexer", func(ctx context.Context, _ int64) error {
 		contended := locker.ReportFromContext(ctx, "example/index").Contended()
 		for {
 			select {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -23,10 +24,12 @@ import (
 // servers of their own.
 var machines []string
 
-// TestMain starts an etcd in memory, unless LOCKER_ENDPOINTS names a cluster.
+// TestMain starts an in-memory etcd server, unless LOCKER_ENDPOINTS names a cluster. Either way, it
+// leaves the endpoints in that variable, comma-separated, because the examples read it.
 func TestMain(m *testing.M) {
 	machines = etcdtest.EndpointsFromEnv()
 	if len(machines) > 0 {
+		os.Setenv("LOCKER_ENDPOINTS", strings.Join(machines, ","))
 		os.Exit(m.Run())
 	}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -35,6 +38,7 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 	machines = []string{listener.Addr().String()}
+	os.Setenv("LOCKER_ENDPOINTS", machines[0])
 	cluster := memetcd.New(memetcd.Config{})
 	stop := cluster.Leader().Serve(listener)
 	code := m.Run()

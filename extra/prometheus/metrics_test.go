@@ -1,8 +1,11 @@
 package lockerprometheus_test
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"log"
+	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -14,12 +17,27 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	lockerprometheus "github.com/PumpkinSeed/locker/extra/prometheus"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
 	"github.com/PumpkinSeed/locker/lockertest"
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
+
+// TestMain starts an in-memory etcd server for the examples.
+func TestMain(m *testing.M) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		log.Fatal(err)
+	}
+	cluster := memetcd.New(memetcd.Config{})
+	defer cluster.Close()
+	stop := cluster.Leader().Serve(listener)
+	defer stop()
+	os.Setenv("LOCKER_ENDPOINTS", listener.Addr().String())
+	m.Run()
+}
 
 // kindOf returns "orders" for "orders/7".
 func kindOf(lock string) string {
@@ -28,14 +46,34 @@ func kindOf(lock string) string {
 }
 
 func ExampleNew() {
-	registry, config := prometheus.NewRegistry(), clientv3.Config{Endpoints: []string{"127.0.0.1:2379"}}
+	endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+	config := clientv3.Config{Endpoints: endpoints}
+	registry := prometheus.NewRegistry()
 
-	metrics := lockerprometheus.New("shop", kindOf)
+	metrics := lockerprometheus.New("shop", func(lock string) string {
+		kind, _, _ := strings.Cut(lock, "/") // "orders" for "orders/7"
+		return kind
+	})
 	client, err := locker.NewFromConfig(context.Background(), config, 15, locker.WithObserver(metrics.Observe))
 	if err != nil {
 		log.Fatal(err)
 	}
+	defer client.Close()
 	registry.MustRegister(metrics.Collector(client))
+
+	client.Lock("orders/7", "worker 7", nil)
+
+	// A service would serve this handler at /metrics.
+	handler := promhttp.HandlerFor(registry, promhttp.HandlerOpts{})
+	w := httptest.NewRecorder()
+	handler.ServeHTTP(w, httptest.NewRequest("GET", "/metrics", nil))
+	for line := range strings.Lines(w.Body.String()) {
+		if strings.HasPrefix(line, "locker_held") {
+			fmt.Print(line)
+		}
+	}
+	// Output:
+	// locker_held{client="shop"} 1
 }
 
 func scrape(registry *prometheus.Registry) string {
@@ -86,22 +124,31 @@ func TestCollector(t *testing.T) {
 	})
 }
 
+// When you replace a client, for example after a configuration change, unregister the old client's
+// collector before you register the new one.
 func ExampleMetrics_Collector() {
-	registry, metrics := prometheus.NewRegistry(), lockerprometheus.New("shop", kindOf)
-	connect := func(machine string) locker.Client {
-		config := clientv3.Config{Endpoints: []string{machine}}
+	registry, metrics := prometheus.NewRegistry(), lockerprometheus.New("shop", nil)
+	connect := func() locker.Client {
+		endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
+		config := clientv3.Config{Endpoints: endpoints}
 		client, err := locker.NewFromConfig(context.Background(), config, 15, locker.WithObserver(metrics.Observe))
 		if err != nil {
 			log.Fatal(err)
 		}
 		return client
 	}
-	client := connect("127.0.0.1:2379")
+	client := connect()
 	registry.MustRegister(metrics.Collector(client))
 
-	replacement := connect("127.0.0.1:2380") // the configuration of the service has changed
+	replacement := connect()
+	defer replacement.Close()
 	registry.Unregister(metrics.Collector(client))
 	registry.MustRegister(metrics.Collector(replacement))
+	client.Close()
+
+	fmt.Println("client replaced")
+	// Output:
+	// client replaced
 }
 
 // A registry accepts the collector of a new client after the collector of the old one was removed.

@@ -1,0 +1,155 @@
+package readme
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"go/ast"
+	"go/doc"
+	"go/format"
+	"go/parser"
+	"go/token"
+	"maps"
+	"os"
+	"os/exec"
+	"path"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// exampleHelpers lists the top-level declarations that an example may use. Anything else belongs in
+// the example's body, because some documentation viewers show nothing but the body.
+var exampleHelpers = map[string][]string{
+	"ExampleClient_Schedule":     {"interval", "Next"}, // a method cannot be declared in a function
+	"ExampleClient_Do_fromMutex": {"underMutex"},       // mutex_test.go tests it
+}
+
+// Every example, as pkg.go.dev shows it, compiles when pasted into another module.
+func TestExamples(t *testing.T) {
+	for module, patterns := range map[string][]string{
+		".":                {"*_test.go", "lockertest/*_test.go"},
+		"extra/gocron":     {"extra/gocron/*_test.go"},
+		"extra/prometheus": {"extra/prometheus/*_test.go"},
+	} {
+		t.Run(module, func(t *testing.T) {
+			require.NoError(t, pasteExamples(t, module, read(t, patterns...)))
+		})
+	}
+}
+
+// TestExamples catches each way in which an example can depend on something that a user can't see.
+func TestExamples_Broken(t *testing.T) {
+	for name, c := range map[string]struct{ source, want string }{
+		"helper in another file": {`func Example() { connect() }`, "Example is not self-contained"},
+		"helper in the same file": {
+			`func connect() {}; func Example() { connect() }`,
+			"Example depends on the top-level declaration connect",
+		},
+		"variable in the same file": {
+			`var machines []string; func Example() { _ = machines }`,
+			"Example depends on the top-level declaration machines",
+		},
+		"internal package": {
+			`import "github.com/PumpkinSeed/locker/internal/keys"; func Example() { _ = keys.MaxName }`,
+			"use of internal package",
+		},
+		"name that only tests export": {
+			`import "github.com/PumpkinSeed/locker"; func Example() { locker.OnlyInTests() }`,
+			"undefined: locker.OnlyInTests",
+		},
+		"no examples": {``, "found no examples"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			err := pasteExamples(t, ".", map[string]string{"a_test.go": "package a_test; " + c.source})
+			require.ErrorContains(t, err, c.want)
+		})
+	}
+}
+
+// pasteExamples writes the playable program of each example in sources to a new module that depends
+// on the given one, and compiles them all.
+func pasteExamples(t *testing.T, module string, sources map[string]string) error {
+	t.Helper()
+	dir := newDependentModule(t, module)
+	var errs []error
+	found := 0
+	for _, name := range slices.Sorted(maps.Keys(sources)) {
+		fset := token.NewFileSet()
+		file, err := parser.ParseFile(fset, name, sources[name], parser.ParseComments)
+		require.NoError(t, err)
+		for _, example := range doc.Examples(file) {
+			found++
+			function := "Example" + example.Name
+			if example.Play == nil {
+				errs = append(errs, fmt.Errorf("%s: %s is not self-contained", name, function))
+				continue
+			}
+			for _, helper := range topLevelNames(example.Play) {
+				if helper != "main" && !slices.Contains(exampleHelpers[function], helper) {
+					errs = append(errs, fmt.Errorf("%s: %s depends on the top-level declaration %s", name, function, helper))
+				}
+			}
+			var program bytes.Buffer
+			require.NoError(t, format.Node(&program, fset, example.Play))
+			pkg := filepath.Join(dir, path.Dir(name), function)
+			require.NoError(t, os.MkdirAll(pkg, 0o700))
+			require.NoError(t, os.WriteFile(filepath.Join(pkg, "main.go"), program.Bytes(), 0o600))
+		}
+	}
+	if found == 0 {
+		return errors.New("found no examples")
+	}
+
+	// Unlike go build, this compiles the programs without spending seconds on linking each one.
+	var stderr bytes.Buffer
+	compile := exec.CommandContext(t.Context(), "go", "list", "-C", dir, "-export", "./...")
+	compile.Stderr = &stderr
+	if err := compile.Run(); err != nil {
+		errs = append(errs, fmt.Errorf("%w\n%s", err, &stderr))
+	}
+	return errors.Join(errs...)
+}
+
+// newDependentModule creates an empty module that requires a module of this repository, and returns
+// its directory. It starts from that module's go.mod and go.sum, so no versions need resolving.
+func newDependentModule(t *testing.T, module string) (dir string) {
+	t.Helper()
+	const library = "github.com/PumpkinSeed/locker"
+	root, err := filepath.Abs(filepath.Join("..", ".."))
+	require.NoError(t, err)
+	dir = t.TempDir()
+	for _, name := range []string{"go.mod", "go.sum"} {
+		text, err := os.ReadFile(filepath.Join(root, module, name))
+		require.NoError(t, err)
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), text, 0o600))
+	}
+	required := path.Join(library, module)
+	run(t, "go", "mod", "edit", "-C", dir, "-module=example.com/user", "-require="+required+"@v1.0.0",
+		"-replace="+library+"="+root, "-replace="+required+"="+filepath.Join(root, module))
+	return dir
+}
+
+// topLevelNames returns the functions, methods, types, variables and constants that a file declares.
+func topLevelNames(file *ast.File) (names []string) {
+	for _, decl := range file.Decls {
+		switch decl := decl.(type) {
+		case *ast.FuncDecl:
+			names = append(names, decl.Name.Name)
+		case *ast.GenDecl:
+			for _, spec := range decl.Specs {
+				switch spec := spec.(type) {
+				case *ast.TypeSpec:
+					names = append(names, spec.Name.Name)
+				case *ast.ValueSpec:
+					for _, name := range spec.Names {
+						names = append(names, name.Name)
+					}
+				}
+			}
+		}
+	}
+	return names
+}
