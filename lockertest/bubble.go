@@ -2,11 +2,13 @@ package lockertest
 
 import _ "unsafe" // for go:linkname
 
-// neverDone is the channel Done of the ctx that etcd's client gives each of its watches. It is never
-// closed. The client makes it when the program starts, outside of any bubble of synctest. While a
-// goroutine waits for such a channel, the clock of its bubble stands still, so the test would hang.
+// neverDone is the Done channel of the context that the etcd client wraps around each watch. The
+// etcd client never closes it, and creates it at program startup, outside any synctest bubble. A
+// goroutine that blocks on such a channel keeps its bubble's clock from advancing, which would hang
+// the test.
 //
-// A nil channel is never closed either, and package context starts no goroutine that waits for it.
+// A nil channel is never closed either, but package context does not start a goroutine to wait on
+// it.
 //
 //go:linkname neverDone go.etcd.io/etcd/client/v3.valCtxCh
 var neverDone chan struct{}

@@ -11,8 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// A shop is a service with several replicas. One of them ships an order, and one of them, the
-// leader, sends reminders.
+// A shop is one replica of a service. Only one replica at a time may ship a given order, and only
+// the leader sends reminders.
 type shop struct {
 	locks   locker.Client
 	replica string
@@ -107,7 +107,7 @@ func TestShop_LeaderIsReplaced(t *testing.T) {
 			go s.remind(t.Context(), func(replica string) { reminders <- replica })
 		}
 		first := <-reminders
-		server.Delete("reminders") // an operator deposes the leader
+		server.Delete("reminders") // an operator force-releases the leader's lock
 		if second := <-reminders; second == first {
 			t.Error("the leader is still", first)
 		}

@@ -1,5 +1,6 @@
-// Command service is an example of a service with several replicas. It has an HTTP API, a job that
-// runs once per schedule, and a leader.
+// Command service is an example of a replicated service that uses locker. It locks orders in an
+// HTTP API, runs a scheduled job on one replica per tick, and elects a leader. See README.md for
+// how to run it.
 package main
 
 import (
@@ -33,8 +34,8 @@ func main() {
 	config := locker.Config(strings.Split(*etcd, ","), 5*time.Second)
 	err := locker.UseCertificates(&config, *authorities, *cert, *key)
 	if user := os.Getenv("ETCD_USER"); err == nil && user != "" {
-		// The service reads the file again when the password has changed. With a constant password
-		// it would end then, a minute after etcd has begun to refuse its requests.
+		// UsePassword rereads the file when the password is rotated. With a fixed password, the
+		// service would exit a minute after etcd started rejecting its requests.
 		err = locker.UsePassword(&config, user, func(context.Context) (string, error) {
 			text, err := os.ReadFile(os.Getenv("ETCD_PASSWORD_FILE"))
 			return strings.TrimSpace(string(text)), err

@@ -1,4 +1,12 @@
-// Package lockergocron runs the jobs of github.com/go-co-op/gocron/v2 on one replica of a service.
+// Package lockergocron lets a replicated service use the [gocron] scheduler without running each
+// job on every replica.
+//
+// [NewLeader] elects one replica to run all jobs, and is the right choice for most services.
+// [NewLocker] locks each job separately, which spreads the jobs across replicas but can run a job
+// more than once per tick.
+//
+// Neither catches up on runs that were missed during a failover or an etcd outage. If a job must
+// not be skipped, use [locker.Client.Schedule] instead of gocron.
 package lockergocron
 
 import (
@@ -10,28 +18,33 @@ import (
 	"github.com/go-co-op/gocron/v2"
 )
 
-// ErrElsewhere says that another replica runs the job.
+// ErrElsewhere is returned to gocron when another replica holds the lock, which makes gocron skip
+// the run on this replica.
 var ErrElsewhere = errors.New("lockergocron: another replica runs the job")
 
-// NewLeader returns a Locker for gocron.WithDistributedLocker. One replica at a time is the leader,
-// and its scheduler runs all jobs. It stays the leader until its scheduler is stopped or shut down
-// and all runs have ended, until it loses the lock of that name, or until the client is closed. So
-// each scheduled time has one run, unless the leader changes at that moment. If the leader dies, no
-// replica runs the jobs until its lock has expired: locker.Client.Schedule makes up for such runs.
+// NewLeader returns a Locker for [gocron.WithDistributedLocker] that elects one replica to run all
+// jobs. The leader is the replica that holds the lock with the given name. value is stored in the
+// lock and should identify the replica.
 //
-// Two schedulers that run at the same time with one client need the same Locker, or different
-// names.
+// The leader resigns once its scheduler has been stopped or shut down and its running jobs have
+// finished. It also stops leading if it loses the lock or the client is closed.
 //
-// value is the value of the lock. It should name the replica.
+// Each tick runs once, unless leadership changes at that moment. If the leader crashes, no replica
+// runs any jobs until its lock expires, and the ticks in between are skipped. Use
+// [locker.Client.Schedule] if you need to catch up on them.
+//
+// If two schedulers use the same client at the same time, they must either share one Locker or use
+// different names.
 func NewLeader(client locker.Client, name, value string) gocron.Locker {
 	return &leader{client: client, name: name, value: value, asking: make(chan struct{}, 1), reasons: map[any]bool{}}
 }
 
-// NewElector returns an Elector for gocron.WithDistributedElector. It does the same as NewLeader,
-// but gocron does not tell an Elector that a run has ended. So the leader resigns as soon as its
-// scheduler begins to stop, and another replica may run a job that still runs here.
+// NewElector returns an Elector for [gocron.WithDistributedElector]. It works like [NewLeader],
+// except that gocron does not tell an Elector when a run finishes. The leader therefore resigns as
+// soon as its scheduler starts to stop, and another replica may start a job that is still running
+// on the old leader.
 //
-// Deprecated: Use NewLeader.
+// Deprecated: Use [NewLeader], which keeps the lock until running jobs have finished.
 func NewElector(client locker.Client, name, value string) gocron.Elector {
 	return elector{NewLeader(client, name, value)}
 }
@@ -40,13 +53,14 @@ type leader struct {
 	client      locker.Client
 	name, value string
 
-	asking  chan struct{} // has a value while a goroutine uses the fields below
-	leads   locker.Report // the last hold of the lock
-	reasons map[any]bool  // to lead on: each run, and each job by the Done of its ctx
+	asking  chan struct{} // a cancelable mutex that guards the fields below
+	leads   locker.Report // the most recent acquisition of the lock
+	reasons map[any]bool  // reasons to keep leading: active runs, and jobs (by ctx.Done())
 }
 
-// Lock begins a run if this replica is the leader. It sends a request only if it is not. gocron
-// passes the ctx of the job, which ends when the job is removed or the scheduler is stopped.
+// Lock starts a run if this replica is the leader or can become the leader. It contacts etcd only
+// if the replica is not already leading. gocron passes the job's context, which is canceled when
+// the job is removed or the scheduler stops.
 func (l *leader) Lock(ctx context.Context, _ string) (gocron.Lock, error) {
 	select {
 	case l.asking <- struct{}{}:
@@ -69,24 +83,25 @@ func (l *leader) Lock(ctx context.Context, _ string) (gocron.Lock, error) {
 	return r, nil
 }
 
-// ended resigns if no other reason to lead is left.
+// ended removes one reason to keep leading, and resigns if it was the last.
 func (l *leader) ended(reason any) error {
 	l.asking <- struct{}{}
 	defer func() { <-l.asking }()
 	if delete(l.reasons, reason); len(l.reasons) > 0 {
 		return nil
 	}
-	return l.leads.Unlock() // if etcd does not answer, the release goes on in the background
+	return l.leads.Unlock() // if etcd is unresponsive, the release continues in the background
 }
 
-// A run of a job. gocron unlocks it when the run has ended.
+// A run is one execution of a job. gocron calls Unlock when the run finishes.
 type run struct{ by *leader }
 
 func (r *run) Unlock(context.Context) error { return r.by.ended(r) }
 
 type elector struct{ gocron.Locker }
 
-// IsLeader returns nil if this replica is the leader. For the leader, the run ends at once.
+// IsLeader returns nil if this replica is the leader. gocron won't report when the run finishes, so
+// IsLeader treats it as finished immediately.
 func (e elector) IsLeader(ctx context.Context) error {
 	run, err := e.Lock(ctx, "")
 	if err != nil {
@@ -95,15 +110,20 @@ func (e elector) IsLeader(ctx context.Context) error {
 	return run.Unlock(ctx)
 }
 
-// NewLocker returns a Locker for gocron.WithDistributedLocker. No two replicas run a job of one
-// name at the same time. But they may run it one after the other for one scheduled time, because
-// the lock is free after a short run. If replicas schedule the job for different times, as with
-// gocron.DurationJob, each of them runs it. An Elector prevents both.
+// NewLocker returns a Locker for [gocron.WithDistributedLocker] that locks each job separately, so
+// a job never runs on two replicas at the same time. value is stored in each lock and should
+// identify the replica.
 //
-// gocron names a job after its function. Two jobs with one function share a lock, and one of them
-// may be left out, unless gocron.WithName gives them names.
+// A job can still run more than once per tick, which [NewLeader] prevents:
 //
-// value is the value of the locks. It should name the replica.
+//   - A short job may finish and release its lock before another replica reaches the same tick, so
+//     that replica runs it again.
+//   - If the replicas' ticks don't line up, as with [gocron.DurationJob], every replica runs the
+//     job.
+//
+// The lock is named after the job, and by default gocron names a job after its function. Two jobs
+// that use the same function therefore share a lock, and one of them may be skipped. Use
+// [gocron.WithName] to give them distinct names.
 func NewLocker(client locker.Client, value string) gocron.Locker { return jobLocker{client, value} }
 
 type jobLocker struct {

@@ -1,4 +1,8 @@
-// Package lockerprometheus exports the figures of package locker's clients to Prometheus.
+// Package lockerprometheus exports Prometheus metrics for a [locker.Client].
+//
+// Create a [Metrics] with [New], pass its [Metrics.Observe] method to [locker.WithObserver] when
+// you create the client, and then register [Metrics.Collector]. The module also includes alerting
+// rules (alerts.yml) and a Grafana dashboard (dashboard.json).
 package lockerprometheus
 
 import (
@@ -9,24 +13,29 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// Metrics are those of one client. All have the label client.
+// Metrics holds the metrics for one [locker.Client]. Every metric has a "client" label.
 type Metrics struct {
-	labels  prometheus.Labels // of all metrics
+	labels  prometheus.Labels // added to every metric
 	labelOf func(lock string) string
 	events  *prometheus.CounterVec
 	waits   *prometheus.HistogramVec
 	holds   *prometheus.HistogramVec
 }
 
-// kinds are those of events. All counters of a label begin at 0 with its first event. Otherwise a
-// counter would appear with the value 1, and an alert for its growth would miss the first event.
+// kinds lists the event kinds. The first event for a lock label initializes all of that label's
+// counters to 0, because an alert on increase() misses the first event of a counter that starts at
+// 1.
 var kinds = []locker.EventKind{locker.Acquired, locker.Released, locker.Lost, locker.Refused}
 
-// New returns the Metrics of a client. client is the value of the label client, and must be
-// different for each client of a registry. The events of a lock have the label lock, whose value is
-// labelOf(name). Prometheus keeps a time series for each value, so labelOf should return few:
-// "orders" for "orders/7". If labelOf is nil, the label is empty. Prometheus accepts only UTF-8, so
-// other values are quoted, as in "orders/\xff".
+// New returns the [Metrics] for one client. The client argument becomes the "client" label, and
+// must be unique within a registry.
+//
+// labelOf maps a lock name to the "lock" label of the event counter and the wait and hold
+// histograms. Each distinct result creates its own time series, so keep the cardinality low: return
+// "orders" for "orders/7", for example. If labelOf is nil, the label is empty.
+//
+// Prometheus requires label values to be valid UTF-8, so invalid ones are quoted with
+// [strconv.Quote], as in "orders/\xff".
 func New(client string, labelOf func(lock string) string) *Metrics {
 	labels := prometheus.Labels{"client": labelValue(client)}
 	histogram := func(name, help string) *prometheus.HistogramVec {
@@ -48,15 +57,16 @@ func New(client string, labelOf func(lock string) string) *Metrics {
 	return m
 }
 
-// begin creates the counters of a label.
+// begin initializes the event counters for a lock label.
 func (m *Metrics) begin(lock string) {
 	for _, kind := range kinds {
 		m.events.WithLabelValues(lock, kind.String())
 	}
 }
 
-// labelValue returns the value of a label for any text. Prometheus would panic if a label was not
-// valid UTF-8. Different texts keep different labels.
+// labelValue makes text safe to use as a label value, since the Prometheus client panics on invalid
+// UTF-8. It quotes the text instead of replacing the invalid bytes so that different names keep
+// different labels.
 func labelValue(text string) string {
 	if utf8.ValidString(text) {
 		return text
@@ -64,7 +74,7 @@ func labelValue(text string) string {
 	return strconv.Quote(text)
 }
 
-// Observe counts an event. Pass it to locker.WithObserver.
+// Observe records a lock event. Pass it to [locker.WithObserver].
 func (m *Metrics) Observe(e locker.Event) {
 	lock := labelValue(m.labelOf(e.Name))
 	m.begin(lock)
@@ -77,10 +87,13 @@ func (m *Metrics) Observe(e locker.Event) {
 	}
 }
 
-// Collector returns a collector of the Metrics, and of the client's Stats.
+// Collector returns a collector that exports the events recorded by [Metrics.Observe] along with
+// the client's [locker.Stats]. Scraping it sends no requests to etcd.
 //
-// A service may replace a client by a new one, with the same Metrics or with new ones for the same
-// label. Then it must first remove the old one: registry.Unregister(metrics.Collector(client)).
+// If you replace the client with another that has the same "client" label, unregister the old
+// collector before you register the new one, whether or not you reuse m:
+//
+//	registry.Unregister(metrics.Collector(client))
 func (m *Metrics) Collector(client locker.Client) prometheus.Collector { return collector{m, client} }
 
 type collector struct {
@@ -88,7 +101,7 @@ type collector struct {
 	client locker.Client
 }
 
-// A figure is a metric that Stats has.
+// A figure is a metric derived from [locker.Stats].
 type figure struct {
 	name, help string
 	kind       prometheus.ValueType
@@ -118,7 +131,7 @@ func (c collector) desc(f figure) *prometheus.Desc {
 	return prometheus.NewDesc(f.name, f.help, nil, c.labels)
 }
 
-// Describe implements prometheus.Collector.
+// Describe implements [prometheus.Collector].
 func (c collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, f := range figures(locker.Stats{}) {
 		ch <- c.desc(f)
@@ -128,7 +141,7 @@ func (c collector) Describe(ch chan<- *prometheus.Desc) {
 	}
 }
 
-// Collect implements prometheus.Collector. It sends nothing to etcd.
+// Collect implements [prometheus.Collector]. It sends no requests to etcd.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
 	for _, f := range figures(c.client.Stats()) {
 		ch <- prometheus.MustNewConstMetric(c.desc(f), f.kind, f.value)

@@ -11,8 +11,9 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// hold is the process that is killed. It acquires a lock, prints the token, and holds the lock
-// until its standard input ends. That ends with the demo, too.
+// hold is the main function of the child process that the demo kills. It acquires a lock, prints
+// the fencing token, and holds the lock until its standard input is closed, so it exits if the demo
+// does.
 func hold(endpoints []string, name string) error {
 	client, err := locker.New(endpoints, timeout, shortTTL, context.Background())
 	if err != nil {
@@ -27,8 +28,8 @@ func hold(endpoints []string, name string) error {
 	return errors.Join(err, client.Close())
 }
 
-// startHolder starts a process that holds a lock, and returns it with its token. The caller must
-// kill it, and wait for its end.
+// startHolder starts a child process that holds a lock, and returns the process and its fencing
+// token. The caller must kill the process and wait for it.
 func startHolder(ctx context.Context, endpoints string, name string) (*exec.Cmd, int64, error) {
 	self, err := os.Executable()
 	if err != nil {

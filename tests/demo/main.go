@@ -1,6 +1,6 @@
-// Command demo shows what locker does, with three etcd members that it starts, or with the cluster
-// of -endpoints. It checks all that it prints. If a check fails, it prints the difference and exits
-// with status 1. It leaves no keys and no processes behind.
+// Command demo is a guided tour of locker. It starts a three-member etcd cluster, or uses the one
+// given by -endpoints, and verifies every step that it prints. If a check fails, it reports what
+// went wrong and exits with status 1. It leaves no keys or processes behind.
 //
 //	go run -C tests ./demo
 //	go run -C tests ./demo -endpoints 127.0.0.1:2379,127.0.0.1:2380,127.0.0.1:2381
@@ -24,11 +24,11 @@ import (
 )
 
 const (
-	timeout  = 5 // seconds, as all TTLs
+	timeout  = 5 // in seconds, like the TTLs
 	ttl      = 8
-	shortTTL = 2 // of the process that is killed
+	shortTTL = 2 // for the process that gets killed
 
-	// patience ends a demo that hangs. It is far more than a slow machine needs.
+	// patience is the deadline for the whole demo. It is far more than a slow machine needs.
 	patience = 45 * time.Second
 )
 
@@ -54,18 +54,18 @@ func exit(err error) {
 	os.Exit(0)
 }
 
-// A demo has two clients, A and B, of one cluster.
+// A demo has two clients, A and B, connected to the same cluster.
 type demo struct {
 	began     time.Time
 	cluster   *etcdtest.Cluster // nil with -endpoints
 	endpoints []string
-	etcd      *clientv3.Client // reads the keys
+	etcd      *clientv3.Client // for inspecting keys directly
 	a, b      locker.Client
-	prefix    string // of all names
+	prefix    string // of every lock name
 	tokens    []int64
 }
 
-// run shows all scenes, up to the first check that fails.
+// run plays the scenes in order and stops at the first failed check.
 func run(ctx context.Context, endpoints []string) (err error) {
 	d := &demo{endpoints: endpoints, prefix: fmt.Sprintf("locker-demo-%d-%d/", os.Getpid(), time.Now().UnixNano())}
 	if len(endpoints) == 0 {
@@ -105,7 +105,7 @@ func run(ctx context.Context, endpoints []string) (err error) {
 // scene prints the title of a scene.
 func scene(title string) { fmt.Printf("\n%s\n", title) }
 
-// say prints an event with its time.
+// say prints an event, prefixed with the time since the demo started.
 func (d *demo) say(format string, args ...any) {
 	fmt.Printf("%7.3f s  %s\n", time.Since(d.began).Seconds(), fmt.Sprintf(format, args...))
 }

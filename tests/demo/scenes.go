@@ -168,7 +168,7 @@ func (d *demo) holderKilled(ctx context.Context) error {
 	return d.b.Unlock(name, nil)
 }
 
-// grantedTTL is the TTL of the lease that a key is attached to.
+// grantedTTL returns the TTL of the lease that a key is attached to.
 func (d *demo) grantedTTL(ctx context.Context, key string) (time.Duration, error) {
 	found, err := d.etcd.Get(ctx, key)
 	if err != nil {
@@ -266,7 +266,7 @@ func (d *demo) takes(who string, client locker.Client, name string, quit <-chan 
 	return report, nil
 }
 
-// refused tries to acquire a lock that is held.
+// refused checks that Lock fails without an error when the lock is already held.
 func (d *demo) refused(who string, client locker.Client, name string) error {
 	began := time.Now()
 	report := client.Lock(name, who, nil)
