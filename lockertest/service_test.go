@@ -47,7 +47,7 @@ func TestShop_LockIsLost(t *testing.T) {
 			return context.Cause(ctx)
 		})
 		if !errors.Is(err, locker.ErrLost) {
-			t.Error("the shop must stop packing:", err)
+			t.Error("want ErrLost, got:", err)
 		}
 	})
 }
@@ -59,7 +59,7 @@ func TestShop_TwoReplicas(t *testing.T) {
 		pack := func(context.Context) error {
 			packing++
 			if packing > 1 {
-				t.Error("two replicas pack the same order")
+				t.Error("two replicas are packing the same order")
 			}
 			time.Sleep(time.Minute)
 			packing--
@@ -93,7 +93,7 @@ func TestShop_ReplicaDies(t *testing.T) {
 		died := time.Now()
 		err = shop{server.NewClient(), "b"}.ship(t.Context(), "7", func(context.Context) error { return nil })
 		if waited := time.Since(died); err != nil || waited < 10*time.Second || waited > 16*time.Second {
-			t.Error("the order is free after the TTL:", waited, err)
+			t.Error("want the lock to be freed after about one TTL, got:", waited, err)
 		}
 	})
 }

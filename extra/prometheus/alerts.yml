@@ -1,4 +1,4 @@
-# Alerts for Prometheus. Name this file under rule_files in its configuration.
+# Prometheus alerting rules for locker. Add this file to rule_files in your Prometheus configuration.
 groups:
   - name: locker
     rules:
@@ -8,11 +8,11 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The client {{ $labels.client }} of {{ $labels.instance }} cannot acquire locks.
-          description: Check the members of etcd, its alarms, and the rights of the user.
+          summary: Client {{ $labels.client }} on {{ $labels.instance }} cannot acquire locks.
+          description: Check the health of the etcd members, active etcd alarms such as NOSPACE, and the etcd user's permissions.
 
-      # A lock may be lost before Prometheus has read the counter for the first time. The second part
-      # finds that.
+      # increase() misses a lock that was lost before the counter was first scraped, so the second
+      # line also matches a new series that is already above zero.
       - alert: LockerLocksLost
         expr: >-
           increase(locker_events_total{event="lost"}[5m]) > 0
@@ -20,27 +20,28 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The client {{ $labels.client }} of {{ $labels.instance }} has lost locks.
-          description: Work was interrupted. The log of the service names the cause.
+          summary: Client {{ $labels.client }} on {{ $labels.instance }} lost one or more locks.
+          description: Work running under those locks was interrupted. See the service's log for the cause.
 
-      # A client with a session is unhealthy if etcd has not renewed that for half of the TTL.
+      # A client that still has a lease becomes unhealthy after half a TTL without a renewal.
       - alert: LockerRenewalsFail
         expr: locker_remaining_seconds > 0 and locker_healthy == 0
         labels:
           severity: critical
         annotations:
-          summary: The client {{ $labels.client }} of {{ $labels.instance }} loses its locks in {{ $value | humanizeDuration }}.
-          description: Etcd does not renew the session. Check its members, and the network to them.
+          summary: Client {{ $labels.client }} on {{ $labels.instance }} will lose its locks in {{ $value | humanizeDuration }}.
+          description: Lease renewal is failing. Check the etcd members and the network between them and the client.
 
-      # No metric has the TTL. After a renewal, the remaining time is nine tenths of it.
+      # The TTL is not exported, so this approximates it with the peak of locker_remaining_seconds,
+      # which is 90% of the TTL right after a renewal.
       - alert: LockerRenewalsSlow
         expr: locker_renewal_delay_seconds > 0.1 * max_over_time(locker_remaining_seconds[1h])
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: Etcd takes {{ $value | humanizeDuration }} to answer the client {{ $labels.client }} of {{ $labels.instance }}.
-          description: Etcd or the network is slow. If this grows, locks will be lost.
+          summary: Lease renewals for client {{ $labels.client }} on {{ $labels.instance }} are taking {{ $value | humanizeDuration }}.
+          description: etcd or the network is slow. If the latency keeps growing, the client will lose its locks.
 
       - alert: LockerRequestsRepeated
         expr: rate(locker_hedges_total[5m]) > 0.1 * rate(locker_requests_total[5m])
@@ -48,8 +49,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The client {{ $labels.client }} of {{ $labels.instance }} repeats more than a tenth of its requests.
-          description: A member of etcd is silent or slow.
+          summary: Client {{ $labels.client }} on {{ $labels.instance }} is resending (hedging) more than 10% of its requests.
+          description: An etcd member is slow or unresponsive.
 
       - alert: LockerStreamsMove
         expr: increase(locker_streams_moved_total[5m]) > 0
@@ -57,5 +58,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The watches of the client {{ $labels.client }} of {{ $labels.instance }} move again and again.
-          description: A member of etcd is silent, or a load balancer closes connections.
+          summary: Client {{ $labels.client }} on {{ $labels.instance }} keeps reconnecting its watch stream.
+          description: An etcd member is unresponsive, or a load balancer is closing connections.

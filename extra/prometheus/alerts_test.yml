@@ -1,8 +1,8 @@
-# promtool test rules alerts_test.yml
+# Run with: promtool test rules alerts_test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: after a good hour, each figure of a client gets bad
+  - name: every alert fires when a client degrades after a healthy hour
     interval: 15s
     input_series:
       - {series: 'locker_healthy{client="shop"}', values: 1x239 0x80}
@@ -30,7 +30,7 @@ tests:
           - {labels: '{alertname="LockerRequestsRepeated"}', value: 1}
           - {labels: '{alertname="LockerStreamsMove"}', value: 1}
 
-  - name: a deploy with a shorter TTL, and a client that has lost a lock before the first scrape
+  - name: deploying a shorter TTL fires no alert, but a lock lost before the first scrape does
     interval: 15s
     input_series:
       - {series: 'locker_healthy{client="shop"}', values: 1x320}

@@ -45,10 +45,10 @@ func New(client string, labelOf func(lock string) string) *Metrics {
 	m := &Metrics{
 		labels: labels, labelOf: labelOf,
 		events: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "locker_events_total", Help: "Locks that were acquired, released or lost, and calls that were refused.", ConstLabels: labels,
+			Name: "locker_events_total", Help: "Total number of lock events: acquired, released, lost, or refused (a call that did not acquire its lock).", ConstLabels: labels,
 		}, []string{"lock", "event"}),
-		waits: histogram("locker_wait_seconds", "Time from the call until the lock was acquired."),
-		holds: histogram("locker_hold_seconds", "Time from the acquisition of a lock until its release or loss."),
+		waits: histogram("locker_wait_seconds", "Time spent waiting for a lock, for calls that acquired it."),
+		holds: histogram("locker_hold_seconds", "Time a lock was held before it was released or lost."),
 	}
 	if labelOf == nil {
 		m.labelOf = func(string) string { return "" }
@@ -115,15 +115,15 @@ func figures(s locker.Stats) []figure {
 		healthy = 1
 	}
 	return []figure{
-		{"locker_healthy", "1 if the client can acquire locks now, and 0 if not.", gauge, healthy},
-		{"locker_remaining_seconds", "How long the client keeps its locks if etcd does not answer any more.", gauge, s.Remaining.Seconds()},
-		{"locker_held", "Locks that the client holds.", gauge, float64(s.Held)},
-		{"locker_waiting", "Goroutines that wait for a lock.", gauge, float64(s.Waiting)},
-		{"locker_renewal_delay_seconds", "How long etcd took to answer the last renewal.", gauge, s.RenewalDelay.Seconds()},
-		{"locker_requests_total", "Requests that were sent to etcd.", counter, float64(s.Requests)},
-		{"locker_hedges_total", "Requests that were sent because an earlier attempt had no answer yet.", counter, float64(s.Hedges)},
-		{"locker_streams_moved_total", "Times that all watches moved to another stream.", counter, float64(s.StreamsMoved)},
-		{"locker_events_missed_total", "Events that the other metrics lack, because too many were pending.", counter, float64(s.EventsMissed)},
+		{"locker_healthy", "Whether the client can currently acquire locks (1) or not (0).", gauge, healthy},
+		{"locker_remaining_seconds", "Time until the client would lose its locks if etcd stopped responding now.", gauge, s.Remaining.Seconds()},
+		{"locker_held", "Number of locks the client currently holds.", gauge, float64(s.Held)},
+		{"locker_waiting", "Number of goroutines currently waiting for a lock.", gauge, float64(s.Waiting)},
+		{"locker_renewal_delay_seconds", "Latency of the most recent lease renewal (keepalive).", gauge, s.RenewalDelay.Seconds()},
+		{"locker_requests_total", "Total number of requests sent to etcd.", counter, float64(s.Requests)},
+		{"locker_hedges_total", "Total number of hedged requests, sent because an earlier attempt had not yet received a response.", counter, float64(s.Hedges)},
+		{"locker_streams_moved_total", "Total number of times the client moved its watches off a stalled or broken stream.", counter, float64(s.StreamsMoved)},
+		{"locker_events_missed_total", "Total number of lock events dropped because the observer fell behind. The event, wait and hold metrics omit them.", counter, float64(s.EventsMissed)},
 	}
 }
 
