@@ -73,13 +73,13 @@ func (f *fleet) await(msg string, ok func(event) bool) event {
 		select {
 		case e := <-f.events:
 			f.Log(e)
-			if e.Msg == "report made" {
+			if e.Msg == "report generated" {
 				if other := f.made[e.Tick]; other != "" {
 					f.Errorf("%s and %s have made the report of %s", other, e.Replica, e.Tick)
 				}
 				f.made[e.Tick] = e.Replica
 			}
-			if e.Msg == "leader" {
+			if e.Msg == "elected leader" {
 				f.leader = e.Replica
 			}
 			if e.Msg == msg && ok(e) {
@@ -114,8 +114,8 @@ func TestFleet(t *testing.T) {
 	for _, name := range []string{"a", "b", "c"} {
 		replicas[name] = f.start(name)
 	}
-	f.await("leader", anyReplica)
-	f.await("report made", anyReplica)
+	f.await("elected leader", anyReplica)
+	f.await("report generated", anyReplica)
 
 	for _, name := range []string{"a", "b", "c"} {
 		replicas[name].Process.Signal(syscall.SIGTERM)
@@ -123,7 +123,7 @@ func TestFleet(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 		if name == f.leader {
-			f.await("leader", notBy(name))
+			f.await("elected leader", notBy(name))
 		}
 		replicas[name] = f.start(name)
 		address := f.await("listening", by(name)).Address
@@ -132,25 +132,25 @@ func TestFleet(t *testing.T) {
 			t.Error(answer)
 		}
 	}
-	f.await("report made", anyReplica)
+	f.await("report generated", anyReplica)
 
 	killed := f.leader
 	replicas[killed].Process.Kill()
 	replicas[killed].Wait()
-	f.await("leader", notBy(killed))
-	f.await("report made", notBy(killed))
+	f.await("elected leader", notBy(killed))
+	f.await("report generated", notBy(killed))
 	replicas[killed] = f.start(killed)
 	f.await("listening", by(killed))
 
 	frozen := f.leader
 	replicas[frozen].Process.Signal(syscall.SIGSTOP)
-	f.await("leader", notBy(frozen))
-	f.await("report made", notBy(frozen))
+	f.await("elected leader", notBy(frozen))
+	f.await("report generated", notBy(frozen))
 	replicas[frozen].Process.Signal(syscall.SIGCONT)
-	if lost := f.await("locker: locks lost", by(frozen)); !strings.Contains(lost.Cause, "this process stood still for") {
+	if lost := f.await("locker: locks lost", by(frozen)); !strings.Contains(lost.Cause, "lease expired while the process was paused for") {
 		t.Error(lost.Cause)
 	}
-	f.await("report made", anyReplica)
+	f.await("report generated", anyReplica)
 	for name, replica := range replicas {
 		replica.Process.Signal(syscall.SIGTERM)
 		if err := replica.Wait(); err != nil {

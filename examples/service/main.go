@@ -20,14 +20,14 @@ import (
 
 func main() {
 	host, _ := os.Hostname()
-	etcd := flag.String("etcd", "127.0.0.1:2379", "endpoints of etcd")
-	authorities := flag.String("cacert", "", "file with the authorities that sign the certificates of etcd")
-	cert := flag.String("cert", "", "file with the certificate of this service")
-	key := flag.String("key", "", "file with its key")
-	address := flag.String("listen", "127.0.0.1:8080", "address of the HTTP API")
-	replica := flag.String("replica", host, "name of this replica")
-	schedule := flag.String("schedule", "*/5 * * * *", "when to make the report")
-	ttl := flag.Int64("ttl", 15, "seconds until the locks of a dead replica are free")
+	etcd := flag.String("etcd", "127.0.0.1:2379", "comma-separated etcd `endpoints`")
+	authorities := flag.String("cacert", "", "CA certificate `file` for verifying etcd")
+	cert := flag.String("cert", "", "client certificate `file` for mutual TLS")
+	key := flag.String("key", "", "private key `file` for the client certificate")
+	address := flag.String("listen", "127.0.0.1:8080", "`address` to serve the HTTP API on")
+	replica := flag.String("replica", host, "`name` of this replica")
+	schedule := flag.String("schedule", "*/5 * * * *", "cron `expression` for the report job")
+	ttl := flag.Int64("ttl", 15, "lock TTL in `seconds`: how long a crashed replica's locks stay held")
 	flag.Parse()
 
 	log := slog.New(slog.NewJSONHandler(os.Stdout, nil)).With("replica", *replica)
