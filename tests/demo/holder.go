@@ -50,7 +50,7 @@ func startHolder(ctx context.Context, endpoints string, name string) (*exec.Cmd,
 	var token int64
 	if _, err := fmt.Fscan(stdout, &token); err != nil {
 		cmd.Process.Kill()
-		return nil, 0, errors.Join(fmt.Errorf("the other process did not acquire the lock: %w", err), cmd.Wait())
+		return nil, 0, errors.Join(fmt.Errorf("the child process did not acquire the lock: %w", err), cmd.Wait())
 	}
 	return cmd, token, nil
 }

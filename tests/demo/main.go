@@ -32,14 +32,25 @@ const (
 	patience = 45 * time.Second
 )
 
+const usage = `Usage: go run -C tests ./demo [-endpoints addresses]
+
+The demo walks through locking, handoff, fencing and crash recovery on a real etcd
+cluster, and verifies each step. It exits with status 1 if a check fails.
+
+`
+
 func main() {
 	if len(os.Args) == 4 && os.Args[1] == "holder" {
 		exit(hold(strings.Split(os.Args[2], ","), os.Args[3]))
 	}
-	endpoints := flag.String("endpoints", "", "the cluster to use, as a,b,c; without it, the demo starts one")
+	endpoints := flag.String("endpoints", "", "comma-separated `addresses` of an existing etcd cluster (default: start a temporary cluster)")
+	flag.Usage = func() {
+		fmt.Fprint(os.Stderr, usage)
+		flag.PrintDefaults()
+	}
 	flag.Parse()
 	if flag.NArg() > 0 {
-		exit(fmt.Errorf("no such argument: %s", flag.Arg(0)))
+		exit(fmt.Errorf("unexpected argument %q", flag.Arg(0)))
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
@@ -69,7 +80,7 @@ type demo struct {
 func run(ctx context.Context, endpoints []string) (err error) {
 	d := &demo{endpoints: endpoints, prefix: fmt.Sprintf("locker-demo-%d-%d/", os.Getpid(), time.Now().UnixNano())}
 	if len(endpoints) == 0 {
-		fmt.Println("Starting three etcd members. The first start builds etcd, which takes a minute or two.")
+		fmt.Println("Starting a three-member etcd cluster. The first run builds etcd, which takes a minute or two.")
 		if d.cluster, err = etcdtest.Start(ctx, etcdtest.Options{Members: 3}); err != nil {
 			return err
 		}
@@ -90,7 +101,7 @@ func run(ctx context.Context, endpoints []string) (err error) {
 		}
 		defer client.Close()
 	}
-	d.say("two clients, A and B, on %s", strings.Join(d.endpoints, " "))
+	d.say("clients A and B are connected to etcd at %s", strings.Join(d.endpoints, ", "))
 
 	for _, scene := range []func(context.Context) error{
 		d.takenAndRefused, d.givenBack, d.handedOver, d.holderKilled, d.memberKilled, d.tokensGrew, d.nothingLeft,

@@ -13,7 +13,7 @@ import (
 )
 
 func (d *demo) takenAndRefused(context.Context) error {
-	scene("A lock has one holder")
+	scene("Mutual exclusion: only one client holds a lock at a time")
 	name := d.prefix + "orders"
 	if _, err := d.takes("A", d.a, name, nil); err != nil {
 		return err
@@ -21,12 +21,13 @@ func (d *demo) takenAndRefused(context.Context) error {
 	if err := d.refused("B", d.b, name); err != nil {
 		return err
 	}
-	return d.refused("A, a second time,", d.a, name)
+	d.say("locks are not reentrant, so even A cannot acquire it a second time")
+	return d.refused("A", d.a, name)
 }
 
 // givenBack expects that A holds the lock.
 func (d *demo) givenBack(ctx context.Context) error {
-	scene("B watches the lock, and A releases it in three ways")
+	scene("Watch: B watches the lock while A releases it in three different ways")
 	name := d.prefix + "orders"
 	values, stop, ended := make(chan string), make(chan bool), make(chan error, 1)
 	go func() { ended <- d.b.Watch(name, values, stop) }()
@@ -34,16 +35,18 @@ func (d *demo) givenBack(ctx context.Context) error {
 		select {
 		case value := <-values:
 			if value != want {
-				return fmt.Errorf("client B sees %q instead of %q", value, want)
+				return fmt.Errorf("client B saw %q, want %q", value, want)
 			}
-			if d.say("B sees %q after %s", value, took(since)); want == "" {
+			if want == "" {
+				d.say("B sees that the lock is free (%s)", took(since))
 				return d.free(name)
 			}
+			d.say("B sees that %s holds the lock (%s)", value, took(since))
 			return nil
 		case err := <-ended:
-			return fmt.Errorf("the Watch has ended: %w", err)
+			return fmt.Errorf("client B's Watch returned early: %w", err)
 		case <-ctx.Done():
-			return fmt.Errorf("client B should see %q, and sees nothing: %w", want, ctx.Err())
+			return fmt.Errorf("client B saw no change, want %q: %w", want, ctx.Err())
 		}
 	}
 	if err := sees("A", time.Now()); err != nil {
@@ -54,15 +57,15 @@ func (d *demo) givenBack(ctx context.Context) error {
 		do   func(quit chan bool) error
 	}{
 		{"A calls Unlock", func(chan bool) error { return d.a.Unlock(name, nil) }},
-		{"A sends a value to quit", func(quit chan bool) error {
+		{"A sends on its quit channel", func(quit chan bool) error {
 			select {
 			case quit <- true:
 				return nil
 			case <-ctx.Done():
-				return fmt.Errorf("the library does not receive from quit: %w", ctx.Err())
+				return fmt.Errorf("nothing received from the quit channel: %w", ctx.Err())
 			}
 		}},
-		{"A closes quit", func(quit chan bool) error { close(quit); return nil }},
+		{"A closes its quit channel", func(quit chan bool) error { close(quit); return nil }},
 	} {
 		quit := make(chan bool)
 		if i > 0 {
@@ -88,7 +91,7 @@ func (d *demo) givenBack(ctx context.Context) error {
 }
 
 func (d *demo) handedOver(ctx context.Context) error {
-	scene("B waits for the lock, and acquires it when A releases it")
+	scene("Handoff and fencing: B waits for the lock, and A can no longer use its token")
 	name := d.prefix + "orders"
 	old, err := d.takes("A", d.a, name, nil)
 	if err != nil {
@@ -99,9 +102,9 @@ func (d *demo) handedOver(ctx context.Context) error {
 	go func() { reports <- d.b.LockWait(ctx, name, "B", nil) }()
 	resp, ok := <-queue
 	if !ok || resp.Err() != nil || len(resp.Events) == 0 {
-		return fmt.Errorf("client B is not in the queue: %w", errors.Join(resp.Err(), ctx.Err()))
+		return fmt.Errorf("client B did not join the queue: %w", errors.Join(resp.Err(), ctx.Err()))
 	}
-	d.say("B waits, and its entry in the queue is the key %q", strings.TrimPrefix(string(resp.Events[0].Kv.Key), d.prefix))
+	d.say("B calls LockWait and joins the queue (etcd key %q)", strings.TrimPrefix(string(resp.Events[0].Kv.Key), d.prefix))
 
 	began := time.Now()
 	if err := d.a.Unlock(name, nil); err != nil {
@@ -109,30 +112,30 @@ func (d *demo) handedOver(ctx context.Context) error {
 	}
 	report := <-reports
 	if report.Msg != locker.Success {
-		return fmt.Errorf("client B did not get the lock: %s", told(report))
+		return fmt.Errorf("client B did not acquire the lock: %s", told(report))
 	}
 	d.tokens = append(d.tokens, report.Token)
-	d.say("A calls Unlock, and B holds the lock %s later, with token %d", took(began), report.Token)
+	d.say("A calls Unlock, which hands the lock to B with fencing token %d (%s)", report.Token, took(began))
 
 	for _, write := range []struct {
 		who  string
 		r    locker.Report
 		want bool
-	}{{"B, the holder,", report, true}, {"A, the former holder,", old, false}} {
+	}{{"B's current", report, true}, {"A's stale", old, false}} {
 		resp, err := d.etcd.Txn(ctx).If(write.r.Guard()).Then(clientv3.OpGet(name)).Commit()
 		if err != nil {
 			return err
 		}
 		if resp.Succeeded != write.want {
-			return fmt.Errorf("a transaction of %s with token %d as a condition: succeeded is %t", write.who, write.r.Token, resp.Succeeded)
+			return fmt.Errorf("transaction guarded by %s token %d: Succeeded = %t, want %t", write.who, write.r.Token, resp.Succeeded, write.want)
 		}
-		d.say("a transaction of %s with its token as a condition: %s", write.who, map[bool]string{true: "applied", false: "refused"}[write.want])
+		d.say("an etcd transaction guarded by %s token %d %s", write.who, write.r.Token, map[bool]string{true: "succeeds", false: "is rejected"}[write.want])
 	}
 	return d.b.Unlock(name, nil)
 }
 
 func (d *demo) holderKilled(ctx context.Context) error {
-	scene("A process that holds a lock is killed, and its lock becomes free")
+	scene("Crash recovery: a killed process's lock is released when its TTL expires")
 	name := d.prefix + "orders"
 	holder, token, err := startHolder(ctx, strings.Join(d.endpoints, ","), name)
 	if err != nil {
@@ -140,7 +143,7 @@ func (d *demo) holderKilled(ctx context.Context) error {
 	}
 	kill := sync.OnceFunc(func() {
 		holder.Process.Kill()
-		holder.Wait() // its error is that it was killed
+		holder.Wait() // always fails with "signal: killed"
 	})
 	defer kill()
 	d.tokens = append(d.tokens, token)
@@ -148,23 +151,23 @@ func (d *demo) holderKilled(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	d.say("process %d acquires the lock, with token %d and a TTL of %s", holder.Process.Pid, token, granted)
+	d.say("process %d acquires the lock with fencing token %d and a TTL of %s", holder.Process.Pid, token, granted)
 	if err := d.refused("B", d.b, name); err != nil {
 		return err
 	}
 	began := time.Now()
 	kill()
-	d.say("process %d is killed with SIGKILL, and B waits", holder.Process.Pid)
+	d.say("process %d is killed with SIGKILL, and B calls LockWait", holder.Process.Pid)
 	report := d.b.LockWait(ctx, name, "B", nil)
 	if report.Msg != locker.Success {
-		return fmt.Errorf("client B did not get the lock of the killed process: %s", told(report))
+		return fmt.Errorf("client B did not acquire the killed process's lock: %s", told(report))
 	}
 	waited := time.Since(began)
 	if waited > granted+2*time.Second {
-		return fmt.Errorf("the lock of the killed process became free only after %s", waited)
+		return fmt.Errorf("the killed process's lock was released after %s, but its TTL is %s", waited, granted)
 	}
 	d.tokens = append(d.tokens, report.Token)
-	d.say("B holds the lock %.1f s later, with token %d", waited.Seconds(), report.Token)
+	d.say("B acquires the lock %.1f s later with fencing token %d", waited.Seconds(), report.Token)
 	return d.b.Unlock(name, nil)
 }
 
@@ -175,7 +178,7 @@ func (d *demo) grantedTTL(ctx context.Context, key string) (time.Duration, error
 		return 0, err
 	}
 	if len(found.Kvs) == 0 {
-		return 0, fmt.Errorf("no key %q in etcd", key)
+		return 0, fmt.Errorf("key %q not found in etcd", key)
 	}
 	lease, err := d.etcd.TimeToLive(ctx, clientv3.LeaseID(found.Kvs[0].Lease))
 	if err != nil {
@@ -186,10 +189,10 @@ func (d *demo) grantedTTL(ctx context.Context, key string) (time.Duration, error
 
 func (d *demo) memberKilled(ctx context.Context) error {
 	if d.cluster == nil {
-		scene("The demo kills no member of a cluster that it has not started")
+		scene("etcd failover: skipped, because the demo only kills members of a cluster that it started")
 		return nil
 	}
-	scene("An etcd member is killed, and the lock stays held")
+	scene("etcd failover: a lock survives the loss of the etcd leader")
 	name := d.prefix + "orders"
 	report, err := d.takes("A", d.a, name, nil)
 	if err != nil {
@@ -203,7 +206,7 @@ func (d *demo) memberKilled(ctx context.Context) error {
 		return err
 	}
 	const while = (ttl + 1) * time.Second
-	d.say("member %d, the leader, is killed with SIGKILL, and stays away for %s, longer than the TTL", leader, while)
+	d.say("the etcd leader (member %d) is killed with SIGKILL; waiting %s, longer than the %ds TTL", leader, while, ttl)
 	select {
 	case <-time.After(while):
 	case <-report.Done:
@@ -211,9 +214,9 @@ func (d *demo) memberKilled(ctx context.Context) error {
 		return ctx.Err()
 	}
 	if !report.Held() {
-		return errors.New("client A has lost the lock")
+		return errors.New("client A lost the lock")
 	}
-	d.say("A still holds the lock, with token %d", report.Token)
+	d.say("A still holds the lock with fencing token %d", report.Token)
 	if err := d.refused("B", d.b, name); err != nil {
 		return err
 	}
@@ -228,10 +231,10 @@ func (d *demo) memberKilled(ctx context.Context) error {
 }
 
 func (d *demo) tokensGrew(context.Context) error {
-	scene("Each holder got a higher token than the one before")
+	scene("Fencing tokens: every acquisition got a higher token than the previous one")
 	for i, token := range d.tokens[1:] {
 		if token <= d.tokens[i] {
-			return fmt.Errorf("the tokens did not grow each time: %d", d.tokens)
+			return fmt.Errorf("fencing tokens are not strictly increasing: %d", d.tokens)
 		}
 	}
 	d.say("%s", strings.ReplaceAll(strings.Trim(fmt.Sprint(d.tokens), "[]"), " ", " < "))
@@ -239,7 +242,7 @@ func (d *demo) tokensGrew(context.Context) error {
 }
 
 func (d *demo) nothingLeft(ctx context.Context) error {
-	scene("Nothing is left")
+	scene("Cleanup: closed clients leave nothing behind")
 	if err := errors.Join(d.a.Close(), d.b.Close()); err != nil {
 		return err
 	}
@@ -248,9 +251,9 @@ func (d *demo) nothingLeft(ctx context.Context) error {
 		return err
 	}
 	if found.Count > 0 {
-		return fmt.Errorf("%d keys are left in etcd", found.Count)
+		return fmt.Errorf("%d keys were left behind in etcd", found.Count)
 	}
-	d.say("A and B are closed, and etcd has no key of theirs")
+	d.say("A and B call Close, and none of their keys remain in etcd")
 	return nil
 }
 
@@ -259,10 +262,10 @@ func (d *demo) takes(who string, client locker.Client, name string, quit <-chan 
 	began := time.Now()
 	report := client.Lock(name, who, quit)
 	if report.Msg != locker.Success || report.Err != nil || !report.Held() {
-		return report, fmt.Errorf("%s does not acquire a free lock: %s", who, told(report))
+		return report, fmt.Errorf("%s failed to acquire a free lock: %s", who, told(report))
 	}
 	d.tokens = append(d.tokens, report.Token)
-	d.say("%s acquires the lock in %s: %s, token %d", who, took(began), report.Msg, report.Token)
+	d.say("%s calls Lock and acquires the lock with fencing token %d (%s)", who, report.Token, took(began))
 	return report, nil
 }
 
@@ -271,9 +274,9 @@ func (d *demo) refused(who string, client locker.Client, name string) error {
 	began := time.Now()
 	report := client.Lock(name, who, nil)
 	if report.Msg != locker.Fail || report.Err != nil {
-		return fmt.Errorf("%s should find the lock held: %s", who, told(report))
+		return fmt.Errorf("%s should have found the lock already held: %s", who, told(report))
 	}
-	d.say("%s is refused in %s: %s, no error", who, took(began), report.Msg)
+	d.say("%s calls Lock, but the lock is already held: %s (%s)", who, told(report), took(began))
 	return nil
 }
 
@@ -285,6 +288,6 @@ func (d *demo) free(name string) error {
 	return nil
 }
 
-func told(report locker.Report) string { return fmt.Sprintf("%s, error: %v", report.Msg, report.Err) }
+func told(report locker.Report) string { return fmt.Sprintf("Msg=%s, Err=%v", report.Msg, report.Err) }
 
 func took(since time.Time) time.Duration { return time.Since(since).Round(time.Microsecond) }
