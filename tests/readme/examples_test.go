@@ -15,6 +15,7 @@ import (
 	"path"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -71,6 +72,10 @@ func TestExamples_Broken(t *testing.T) {
 
 // pasteExamples writes the playable program of each example in sources to a new module that depends
 // on the given one, and compiles them all.
+//
+// Building 50 separate programs takes half a minute, so they become files of one package, with main
+// renamed. That hides nothing: imports are per file, and Play is nil for an example that uses a
+// name from another file.
 func pasteExamples(t *testing.T, module string, sources map[string]string) error {
 	t.Helper()
 	dir := newDependentModule(t, module)
@@ -94,21 +99,18 @@ func pasteExamples(t *testing.T, module string, sources map[string]string) error
 			}
 			var program bytes.Buffer
 			require.NoError(t, format.Node(&program, fset, example.Play))
-			pkg := filepath.Join(dir, path.Dir(name), function)
+			text := strings.Replace(program.String(), "package main", "package examples", 1)
+			text = strings.Replace(text, "\nfunc main()", "\nfunc "+function+"()", 1)
+			pkg := filepath.Join(dir, path.Dir(name))
 			require.NoError(t, os.MkdirAll(pkg, 0o700))
-			require.NoError(t, os.WriteFile(filepath.Join(pkg, "main.go"), program.Bytes(), 0o600))
+			require.NoError(t, os.WriteFile(filepath.Join(pkg, function+"_play.go"), []byte(text), 0o600))
 		}
 	}
 	if found == 0 {
 		return errors.New("found no examples")
 	}
-
-	// Unlike go build, this compiles the programs without spending seconds on linking each one.
-	var stderr bytes.Buffer
-	compile := exec.CommandContext(t.Context(), "go", "list", "-C", dir, "-export", "./...")
-	compile.Stderr = &stderr
-	if err := compile.Run(); err != nil {
-		errs = append(errs, fmt.Errorf("%w\n%s", err, &stderr))
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-C", dir, "./...").CombinedOutput(); err != nil {
+		errs = append(errs, fmt.Errorf("%w\n%s", err, out))
 	}
 	return errors.Join(errs...)
 }
@@ -132,7 +134,7 @@ func newDependentModule(t *testing.T, module string) (dir string) {
 	return dir
 }
 
-// topLevelNames returns the functions, methods, types, variables and constants that a file declares.
+// topLevelNames returns the names that a file declares at the top level, including methods.
 func topLevelNames(file *ast.File) (names []string) {
 	for _, decl := range file.Decls {
 		switch decl := decl.(type) {
