@@ -31,7 +31,7 @@ type event struct {
 	Msg, Replica, Tick, Cause, Address string
 }
 
-// A fleet is the replicas of a service, each a process of its own.
+// A fleet runs each replica of the service as a separate process.
 type fleet struct {
 	*testing.T
 	etcd   string
@@ -99,8 +99,8 @@ func notBy(replica string) func(event) bool {
 	return func(e event) bool { return e.Replica != replica }
 }
 
-// Three replicas make each report once, and have a leader, while they are restarted one by one, one
-// is killed, and one is frozen.
+// Three replicas keep a leader and generate each report once through a rolling restart, a SIGKILL
+// and a SIGSTOP.
 func TestFleet(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
