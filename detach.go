@@ -12,31 +12,33 @@ import (
 )
 
 // Detach turns a held lock into a detached lock, which is independent of this client and expires
-// after ttl. It returns the lock's new fencing token, with which any client can call
-// [Client.Extend] or [Client.Release]. Use it for a lock that must outlive a request or a process,
-// such as an edit lock or a maintenance window. The lock is never free in between, it keeps its
-// value, and waiters keep their places.
+// after ttl. Use it for a lock that must outlive a request or a process, such as an edit lock or a
+// maintenance window. Detach returns the lock's new fencing token, which any client can pass to
+// [Client.Extend] or [Client.Release]. The lock stays held throughout, its value is unchanged, and
+// waiters keep their queue positions.
 //
-// Afterward the Report is done: Cause returns an error that matches [ErrReleased], and Unlock
-// returns [ErrNotHeld]. A callback of [Client.Do] or [Client.DoAll] may detach a lock that it gets
-// from [ReportFromContext]. That cancels the callback's context, but doesn't make the call fail.
+// Afterward the Report no longer holds the lock: [Report.Done] is closed, [Report.Cause] returns an
+// error that matches [ErrReleased], and [Report.Unlock] returns [ErrNotHeld]. A [Client.Do] or
+// [Client.DoAll] callback may detach a lock that it gets from [ReportFromContext]. Doing so cancels
+// the callback's context, but doesn't make the call fail.
 //
 // A detached lock has weaker guarantees than an ordinary one:
 //
-//   - There is no notice of loss. Count ttl from before the call, use the time that Extend returns,
-//     and protect your data with the fencing token.
+//   - No one is notified when it is lost. Measure ttl from before the call to Detach, or use the
+//     time that Extend returns, and protect your data with the fencing token.
 //   - Neither a crash nor [Client.Close] releases it.
 //   - It can last longer than ttl, which is rounded up to whole seconds and to etcd's minimum (2 s
 //     by default). Every etcd leader election restarts the TTL.
 //   - The token is not a secret. Tokens are easy to guess, and [Client.Holder] returns them.
 //
 // ttl must be positive and at most a year. Only plain locks can be detached, not semaphore slots,
-// partitions, read-write locks or the locks of jobs. If an argument is invalid or the lock is of
-// another kind, Detach returns an error and the lock stays held.
+// partitions, read-write locks, or the locks held by [Client.Once] and [Client.Schedule]. If an
+// argument is invalid or the lock is of another kind, Detach returns an error and the lock stays
+// held.
 //
-// After any other error, including a canceled context, the Report is done and the client releases
-// the lock in the background, even if etcd did detach it. If the process dies first, or etcd is
-// still unreachable when the client is closed, the lock may stay held until ttl expires.
+// After any other error, including a canceled context, the Report no longer holds the lock, and the
+// client releases it in the background, even if etcd did detach it. If the process dies first, or
+// etcd is still unreachable when the client is closed, the lock may stay held until ttl expires.
 func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err error) {
 	h, c := r.holder()
 	if h == nil {
@@ -73,13 +75,14 @@ func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
 	return nil
 }
 
-// Extend restarts the TTL of a lock that any client has detached with [Report.Detach]. The token
-// stays the same. The lock is certainly held until the returned local time, unless someone releases
-// it. That time leaves a safety margin of a tenth of the TTL, and at least 200 ms.
+// Extend restarts the TTL of a lock that was detached with [Report.Detach], by this client or any
+// other. The fencing token does not change. Unless someone releases it, the lock is guaranteed to
+// stay held until the returned time, which is by the local clock and includes a safety margin of a
+// tenth of the TTL (at least 200 ms).
 //
-// Extend returns [ErrLost], and changes nothing, if the lock has expired, was released, has another
-// token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may or may not
-// have been extended, and it is safe to retry.
+// Extend returns [ErrLost], and changes nothing, if the lock has expired, was released, has a
+// different token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may
+// or may not have been extended, and it is safe to retry.
 func (c Client) Extend(ctx context.Context, name string, token int64) (until time.Time, err error) {
 	began := time.Now()
 	if err = c.checkRequest(ctx, name); err == nil {
@@ -89,13 +92,13 @@ func (c Client) Extend(ctx context.Context, name string, token int64) (until tim
 	return until, wrap("extend lock", name, err)
 }
 
-// Release releases a lock that any client has detached with [Report.Detach], and hands it to the
-// first waiter.
+// Release releases a lock that was detached with [Report.Detach], by this client or any other, and
+// hands it to the first waiter. To release an ordinary lock, use [Report.Unlock].
 //
-// Release returns [ErrLost], and changes nothing, if the lock has expired, was released, has
-// another token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may or
-// may not have been released. It is safe to retry, because a retry or a late request never affects
-// a later holder; the retry returns ErrLost if the first call did take effect.
+// Release returns [ErrLost], and changes nothing, if the lock has expired, was released, has a
+// different token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may
+// or may not have been released. It is safe to retry, because neither a retry nor a delayed request
+// can affect a later holder; the retry returns ErrLost if the first call did take effect.
 func (c Client) Release(ctx context.Context, name string, token int64) error {
 	began := time.Now()
 	err := c.checkRequest(ctx, name)

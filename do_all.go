@@ -13,19 +13,19 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// DoAll is Do with several locks. It waits for them in the order of their names, whatever the order
-// of the arguments, so two calls cannot block each other for ever. If one lock cannot be acquired,
-// DoAll releases those it already holds.
+// DoAll is like [Client.Do] for several locks: it acquires all of them, calls fn, and releases them
+// together when fn returns. fn receives the fencing tokens in the same order as names. fn's context
+// is canceled if any of the locks is lost. names must not be empty or contain duplicates.
 //
-// DoAll tries several locks at the same time. If one is taken, DoAll releases those after it before
-// it waits. Until then, other clients find these taken.
+// DoAll waits for the locks in sorted order, regardless of their order in names, so concurrent
+// DoAll calls cannot deadlock with each other. If it fails to acquire a lock, it releases the ones
+// it already holds.
 //
-// DoAll calls fn when it holds all locks. tokens has their fencing tokens in the order of names.
-// fn's ctx ends when one of the locks is lost. After fn has returned, DoAll releases all locks
-// together. If many releases fail, the error message summarizes them, and [errors.Is] checks all
-// of them.
+// To save round trips, DoAll tries several locks at once. If one of them is already held, DoAll
+// releases those that sort after it before it starts to wait, so other clients may briefly find
+// those locks held.
 //
-// Each name may be given once.
+// If several releases fail, the error message summarizes them, but [errors.Is] checks every one.
 func (c Client) DoAll(ctx context.Context, names []string, value string, fn func(ctx context.Context, tokens []int64) error) (err error) {
 	if fn == nil {
 		return errNoFunction
@@ -45,7 +45,7 @@ func (c Client) DoAll(ctx context.Context, names []string, value string, fn func
 	if err != nil {
 		return err
 	}
-	if inner.Err() != nil { // ctx has ended, or a lock was lost while DoAll acquired the others
+	if inner.Err() != nil { // ctx is done, or a lock was lost while acquiring the others
 		return withErrOf(ctx, context.Cause(inner))
 	}
 	byName := make(map[string]Report, len(sorted))
@@ -59,7 +59,7 @@ func (c Client) DoAll(ctx context.Context, names []string, value string, fn func
 	return fn((&caller{all: byName}).mark(inner), tokens)
 }
 
-// checkAll checks the arguments of DoAll. names must be sorted.
+// checkAll validates DoAll's arguments. names must be sorted.
 func (c Client) checkAll(ctx context.Context, names []string, value string) error {
 	if len(names) == 0 {
 		return fmt.Errorf("locker: %w: no names given", ErrInvalidName)
@@ -75,13 +75,13 @@ func (c Client) checkAll(ctx context.Context, names []string, value string) erro
 	return nil
 }
 
-// lockAll are the locks of one call of DoAll, for several.Acquire.
+// lockAll adapts the locks of one DoAll call to several.Acquire.
 type lockAll struct {
 	client  Client
 	names   []string
 	value   string
 	reports []Report  // in the order of names
-	end     time.Time // of all waits together, if the client has a limit for them
+	end     time.Time // deadline for all the waits, if WaitAtMost set a limit
 
 	ctx context.Context // bounds acquire
 
@@ -109,7 +109,7 @@ func (l *lockAll) Wait(i int) error {
 func (l *lockAll) Try(i int) bool {
 	ctx, cancel := l.limited().waiting(l.ctx)
 	defer cancel()
-	h, _, _ := l.client.core.Lock(ctx, l.client.prefix+l.names[i], l.value, nil, true) // Wait finds the error again
+	h, _, _ := l.client.core.Lock(ctx, l.client.prefix+l.names[i], l.value, nil, true) // Wait will hit the same error and report it
 	if h == nil {
 		return false
 	}
@@ -117,14 +117,14 @@ func (l *lockAll) Try(i int) bool {
 	return true
 }
 
-// Release does not wait for etcd. If that is silent, DoAll still has to release the locks that it
-// keeps, and may take a timeout for all.
+// Release doesn't wait for etcd. If etcd is unresponsive, DoAll needs its one timeout to release
+// the locks that it kept.
 func (l *lockAll) Release(i int) {
 	h, c := l.reports[i].holder()
 	c.core.UnlockLater(h)
 }
 
-// limited returns the client with the rest of its limit for waits.
+// limited returns a client whose WaitAtMost limit is the time remaining until l.end.
 func (l *lockAll) limited() Client {
 	c := l.client
 	if c.maxWait > 0 {
@@ -170,8 +170,8 @@ type unlockErrors []error
 
 func (errs unlockErrors) Unwrap() []error { return errs }
 
-// Error describes the first failure of each kind. A loss is a kind of its own, so that it can't
-// disappear among the timeouts of an outage.
+// Error describes the first lost lock and the first other failure. Losses are reported separately
+// so that they aren't buried among the timeouts of an outage.
 func (errs unlockErrors) Error() string {
 	var lost, other []error
 	for _, err := range errs {

@@ -8,29 +8,32 @@ import (
 	"github.com/PumpkinSeed/locker/internal/holds"
 )
 
-// WaitAtMost returns a copy of the Client with a limit for waits. Its calls return an error if they
-// have not acquired their locks after d. The limit does not bound the work under the lock, as a
-// deadline of ctx would:
+// WaitAtMost returns a copy of the client whose methods wait at most d to acquire a lock. Unlike a
+// context deadline, the limit does not apply to the work done while the lock is held:
 //
 //	err := client.WaitAtMost(2*time.Second).Do(ctx, "orders/7", "worker 3", work)
 //
-// The errors are the same as after a deadline of ctx. If d is 0 or less, the calls acquire only
-// free locks. For a lock that is taken, they return LockDenied at once.
+// A call that reaches the limit fails as if its context's deadline had passed: the error matches
+// [context.DeadlineExceeded], and wraps a [LockDenied] if someone else was holding the lock. If d
+// is zero or negative, calls acquire only free locks, and fail with LockDenied immediately if the
+// lock is already held.
 //
-// The limit is for all locks of DoAll together. A Semaphore and an RWLock have the limit of their
-// Client. Lead, Schedule and Share have no limit, because they go on after errors. The copy shares
-// everything else with the Client, so Close closes both.
+// For [Client.DoAll], the limit covers all the locks together. A [Semaphore] or [RWLock] inherits
+// the limit of the Client that created it. [Client.Lead], [Client.Schedule] and [Client.Share]
+// ignore the limit, because they retry after errors.
+//
+// The copy shares all other state with c, so closing either one closes both.
 func (c Client) WaitAtMost(d time.Duration) Client {
 	if d <= 0 {
-		d = -1 // 0 stands for no limit
+		d = -1 // 0 means no limit
 	}
 	c.maxWait = d
 	return c
 }
 
-// acquire is what all calls have in common that acquire a lock, a slot or a readers/writer lock,
-// and do not wait for another holder. what says in errors what the call does. bad is the error of
-// its arguments. If another holder is in the way, acquire also returns its value, where known.
+// acquire implements the try-lock methods of Client, Semaphore and RWLock. what names the operation
+// in errors, and bad is the result of validating the arguments. If the lock is already held,
+// acquire also returns the holder's value, when known.
 func (c Client) acquire(ctx context.Context, what, name, value string, bad error, lock func(context.Context) (*holds.Hold, string, error)) (r Report, holder string) {
 	began := time.Now()
 	if bad != nil {
@@ -42,8 +45,8 @@ func (c Client) acquire(ctx context.Context, what, name, value string, bad error
 	return c.report(name, began, h, wrap(what, name, c.withErrOf(ctx, began, explainSize(name, value, err)))), holder
 }
 
-// await is what all calls have in common that wait for a lock, a slot or a readers/writer lock. try
-// is the same call without the wait, for WaitAtMost(0).
+// await implements the blocking methods of Client, Semaphore and RWLock. try is the corresponding
+// try-lock, which WaitAtMost(0) uses instead of wait.
 func (c Client) await(ctx context.Context, what string, taken LockDenied, bad error, try func(context.Context) (Report, string), wait func(context.Context) (*holds.Hold, holds.Obstacle, error)) Report {
 	began := time.Now()
 	if bad != nil {
@@ -65,8 +68,8 @@ func (c Client) await(ctx context.Context, what string, taken LockDenied, bad er
 	return c.report(taken.name, began, h, wrap(what, taken.name, c.withErrOf(ctx, began, taken.explain(obstacle, err))))
 }
 
-// waiting returns the ctx of a call until it has acquired its lock. It ends with ctx, or at the
-// limit of WaitAtMost.
+// waiting applies the WaitAtMost limit to ctx. Use the result only to acquire a lock, not for the
+// work done under it.
 func (c Client) waiting(ctx context.Context) (context.Context, context.CancelFunc) {
 	if c.maxWait <= 0 {
 		return ctx, func() {}
