@@ -11,15 +11,17 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// FollowShare calls fn with the replica that works on each partition of Share, and then after each
-// change. It blocks. The map has the value of the replica by the number of the partition, and
-// omits partitions without a worker, including one that is suspended after a panic. fn may keep the
-// map. If fn is slow, FollowShare skips intermediate states, but never the current one.
+// FollowShare reports which replica owns each partition of a [Client.Share] group, so that you can
+// route requests to the right replica. It calls fn with the current assignment and again after each
+// change, and blocks until ctx is done or fn returns an error. It returns the same errors as
+// [Client.Follow].
 //
-// So a service can send a request to the replica that has the data of a partition. That may have
-// moved meanwhile, so the replica must check that it works on the partition.
+// workers maps each partition number to the value that its owner passed to Share. It omits
+// partitions with no owner, including those suspended after a panic. fn may retain the map. If fn
+// is slow, FollowShare skips intermediate states, but always delivers the latest one.
 //
-// FollowShare returns the same errors as Follow.
+// A partition can move while a request is in flight, so the receiving replica must check that it
+// still owns the partition.
 func (c Client) FollowShare(ctx context.Context, name string, fn func(workers map[int]string) error) error {
 	err := c.checkName(name)
 	switch {
@@ -52,7 +54,7 @@ func (c Client) followShare(outer context.Context, prefix string, fn func(worker
 		if ctx.Err() != nil || last != nil && maps.Equal(last, workers) {
 			return
 		}
-		last = maps.Clone(workers) // fn may change its map
+		last = maps.Clone(workers) // fn may modify the map
 		if err := fn(workers); err != nil {
 			end(err)
 		}
