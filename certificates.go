@@ -17,22 +17,23 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// UseCertificates adds TLS to the configuration of an etcd client, with certificates from PEM
-// files. authorities is the file with the authorities that sign etcd's certificates. If it is "",
-// the client trusts the authorities of the system. cert and key are the files with the client's own
-// certificate and its key. Both are "" if etcd requires no certificate from the client. If all
-// three are "", UseCertificates does nothing.
+// UseCertificates configures TLS for an etcd client from PEM files. authorities is the path of the
+// CA bundle used to verify etcd's certificates; if it is "", the system roots are used. cert and
+// key are the paths of the client certificate and private key for mutual TLS (mTLS); leave both
+// empty if etcd does not require a client certificate. If all three are empty, UseCertificates does
+// nothing.
 //
-// If config has no Username, an etcd with --client-cert-auth takes the user from the common name of
-// the client's certificate.
+// Set config.Endpoints before calling UseCertificates. If the first endpoint starts with http://,
+// the client does not use TLS at all. For other TLS settings, such as ServerName, also set
+// config.TLS beforehand.
 //
-// The client reads the files again for each connection, so they can be replaced while it runs. If a
-// file is missing or has no certificate, UseCertificates returns an error. If that happens later,
-// no new connection opens until the file is complete again. Errors then name the file.
+// The files are reloaded for every new connection, so you can rotate certificates without a
+// restart. UseCertificates returns an error if a file is missing or contains no certificate. If a
+// file becomes invalid later, new connections fail, with an error that names the file, until it is
+// fixed.
 //
-// Set config.Endpoints before the call. If the first endpoint begins with http://, the client uses
-// no TLS at all. If you need further settings, such as the ServerName in etcd's certificates, set
-// config.TLS before the call, too.
+// If config.Username is empty and etcd runs with --client-cert-auth, etcd uses the client
+// certificate's Common Name as the user name.
 func UseCertificates(config *clientv3.Config, authorities, cert, key string) error {
 	switch {
 	case authorities == "" && cert == "" && key == "":
@@ -55,11 +56,11 @@ func UseCertificates(config *clientv3.Config, authorities, cert, key string) err
 	return nil
 }
 
-// certificates are credentials that read their files for each handshake. A tls.Config with
-// callbacks is not enough, because they do not get the address of a server. Without it they cannot
-// verify a certificate for an IP address.
+// certificates are gRPC transport credentials that reload their files on every handshake. The
+// callbacks in tls.Config aren't enough: they don't receive the server's address, so they can't
+// verify a certificate issued for an IP address.
 type certificates struct {
-	credentials.TransportCredentials // has the other methods
+	credentials.TransportCredentials // provides the remaining methods
 	authorities, cert, key           string
 	settings                         *tls.Config
 }

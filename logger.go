@@ -10,10 +10,10 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// newLogger returns the logger of a client. It passes records on to log, which may be nil. Without
-// log, records go to standard output if the environment has LOCKER_DEBUG=1, and are discarded
-// otherwise. Records must not contain values of locks or credentials. Internal packages know locks
-// by their keys, which begin with prefix. ctx is that of the etcd client.
+// newLogger returns a client's internal logger, which forwards records to log. If log is nil,
+// records go to standard output when LOCKER_DEBUG=1 and are discarded otherwise. Records must never
+// contain lock values or credentials. prefix is stripped from the keys that internal packages log,
+// and ctx is the etcd client's context.
 func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logger {
 	switch {
 	case log != nil:
@@ -27,9 +27,9 @@ func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logge
 	return slog.New(slog.DiscardHandler)
 }
 
-// A logHandler makes records readable for the caller, and passes them on. The caller's own handler
-// gets them from another goroutine, in order. It may block or call the client, which must not delay
-// the renewal of a lease or the report of a loss.
+// A logHandler rewrites records for the user and forwards them. The user's handler receives them in
+// order on a separate goroutine, so that it can block or call the client without delaying
+// keepalives or loss notifications.
 type logHandler struct {
 	slog.Handler
 	prefix string
@@ -46,8 +46,8 @@ func (h *logHandler) Handle(_ context.Context, r slog.Record) error {
 	return nil
 }
 
-// readable returns an attribute with the name of a lock in place of its key, as errors and events
-// have it. It writes durations as text, because in JSON they would be nanoseconds.
+// readable replaces etcd keys with lock names, to match errors and events. It also formats
+// durations as strings, which JSON handlers would otherwise write as nanoseconds.
 func (h *logHandler) readable(a slog.Attr) slog.Attr {
 	switch v := a.Value.Any().(type) {
 	case time.Duration:

@@ -9,40 +9,59 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// WithObserver calls f with every event, one at a time and in order. f may be slow, and may call
-// the client, because no lock waits for it. If 10,000 events are pending, the client drops new
-// ones. It counts them in the next event and in Stats.
+// WithObserver registers f to receive an [Event] whenever the client acquires, releases, loses or
+// fails to acquire a lock. Use it to collect metrics.
 //
-// The client does not recover from a panic of f, which ends the process. The names of locks may
-// have any bytes, and a metrics library may panic if a label is not valid UTF-8. The module
-// extra/prometheus takes care of that.
+// Events are delivered asynchronously, one at a time and in order, so f may block or call the
+// client without delaying any lock operation. If 10,000 events are pending, the client drops new
+// ones, and counts them in [Event.Missed] and [Stats.EventsMissed].
+//
+// A panic in f is not recovered and crashes the process. Note that lock names can contain arbitrary
+// bytes, and some metrics libraries panic on a label that is not valid UTF-8. The extra/prometheus
+// module handles this for you.
 func WithObserver(f func(Event)) Option {
 	return func(o *options) { o.observe = &f }
 }
 
-// An Event reports what has happened to a lock.
+// An Event describes something that happened to one of the client's locks. See [WithObserver].
 type Event struct {
-	Kind    EventKind
-	Name    string        // of the lock or semaphore, without the prefix of WithPrefix
-	Slot    int           // of a semaphore; 0 for a lock, and if Kind is Refused
-	Token   int64         // of the hold; 0 if Kind is Refused
-	Elapsed time.Duration // since the call began if Kind is Acquired or Refused; otherwise since the client has acquired the lock
-	Err     error         // why the lock was lost or refused; nil if it was released, or refused because it was taken
-	Missed  int           // events that were dropped before this one, because the observer was slow
+	// Kind is the type of event.
+	Kind EventKind
+
+	// Name is the name of the lock or semaphore, without the [WithPrefix] prefix.
+	Name string
+
+	// Slot is the semaphore slot number. It is 0 for other locks and for [Refused] events.
+	Slot int
+
+	// Token is the acquisition's fencing token, or 0 for [Refused] events.
+	Token int64
+
+	// Elapsed is how long the call took for [Acquired] and [Refused] events, and how long the lock
+	// was held for [Released] and [Lost] events.
+	Elapsed time.Duration
+
+	// Err is the reason for a [Lost] or [Refused] event. It is nil for other kinds, and when a
+	// try-lock found the lock already held.
+	Err error
+
+	// Missed is the number of events dropped just before this one because the observer was too
+	// slow.
+	Missed int
 }
 
-// EventKind says what an Event reports.
+// An EventKind identifies the type of an [Event].
 type EventKind int
 
-// The kinds of events.
+// The possible values of [Event.Kind].
 const (
-	Acquired EventKind = iota // the client has acquired the lock
-	Released                  // the client has released or detached the lock, or is about to
-	Lost                      // the client has lost the lock
-	Refused                   // a call has not acquired the lock
+	Acquired EventKind = iota // the client acquired the lock
+	Released                  // the client released or detached the lock, or is about to
+	Lost                      // the client lost the lock
+	Refused                   // a call did not acquire the lock, due to contention or an error
 )
 
-// String returns the name of the kind in lower case, as a label for metrics.
+// String returns the kind's name in lowercase, such as "acquired", for use as a metric label.
 func (k EventKind) String() string {
 	if k < Acquired || k > Refused {
 		return "unknown"
@@ -50,7 +69,7 @@ func (k EventKind) String() string {
 	return [...]string{"acquired", "released", "lost", "refused"}[k]
 }
 
-// An observer passes events to the function of WithObserver.
+// An observer delivers events to the WithObserver callback.
 type observer struct {
 	feed   *syncutil.Feed[Event]
 	prefix string
@@ -66,7 +85,7 @@ func newObserver(ctx context.Context, f *func(Event), prefix string) *observer {
 	})}
 }
 
-// changed reports the begin or the end of a hold.
+// changed reports that a lock was acquired (if cause is nil), released or lost.
 func (o *observer) changed(h *holds.Hold, elapsed time.Duration, cause error) {
 	name, slot := nameOf(h, o.prefix)
 	e := Event{Kind: Acquired, Name: name, Slot: slot, Token: h.Token, Elapsed: elapsed}
