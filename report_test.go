@@ -311,7 +311,7 @@ func TestReport_Compare(t *testing.T) {
 			require.Less(t, strings.Count(text, "\n"), 50, text)
 		}
 	}
-	require.Equal(t, taken, c.Lock("compare/1", "v", nil), "all locks that are taken give the same Report")
+	require.Equal(t, taken, c.Lock("compare/1", "v", nil), "every lock that is already held should return the same Report")
 	require.NoError(t, c.Do(t.Context(), "compare/3", "v", func(ctx context.Context, _ int64) error {
 		require.True(t, locker.ReportFromContext(ctx, "compare/3") == locker.ReportFromContext(ctx, "compare/3"))
 		return nil

@@ -238,7 +238,7 @@ func (c *Cluster) read() (answer, error) {
 	}
 	var a answer
 	if err := json.Unmarshal(line, &a); err != nil {
-		return answer{}, fmt.Errorf("not an answer: %q: %w", line, err)
+		return answer{}, fmt.Errorf("malformed response %q: %w", line, err)
 	}
 	if a.Error != "" {
 		return answer{}, errors.New(a.Error)

@@ -73,7 +73,7 @@ func TestPausedLeader(t *testing.T) {
 		}
 		former.Resume(time.Second)
 
-		require.Nil(t, get(t, other, "old", false), "expired by the clock of the former leader")
+		require.Nil(t, get(t, other, "old", false), "the lease should expire by the former leader's clock")
 		require.NotNil(t, get(t, other, "young", false))
 		stale := renew(t, former, young)
 		require.EqualValues(t, firstTerm, stale.Header.RaftTerm)
@@ -83,7 +83,7 @@ func TestPausedLeader(t *testing.T) {
 		pass(time.Second)
 		require.EqualValues(t, firstTerm+1, renew(t, former, young).Header.RaftTerm)
 		pass(ttl)
-		require.Nil(t, get(t, former, "young", false), "not renewed any more")
+		require.Nil(t, get(t, former, "young", false), "the lease is no longer being renewed")
 	})
 }
 

@@ -12,14 +12,14 @@ func TestFreshness(t *testing.T) {
 		then  func(f *freshness)
 		level level
 	}{
-		"nothing has happened":             {func(*freshness) {}, fresh},
-		"a watch, opened before the read":  {func(f *freshness) { f.opened(10) }, fresh},
-		"a watch, opened after the read":   {func(f *freshness) { f.opened(11) }, unverified},
-		"a watch has stopped":              {func(f *freshness) { f.missed() }, unverified},
-		"a watch has stopped, and goes on": {func(f *freshness) { f.missed(); f.opened(13) }, unverified},
-		"a request of unknown effect":      {func(f *freshness) { f.level = stale }, stale},
-		"only a read helps":                {func(f *freshness) { f.level = stale; f.opened(11); f.missed() }, stale},
-		"another read":                     {func(f *freshness) { f.level = stale; f.read(12) }, fresh},
+		"nothing happened":               {func(*freshness) {}, fresh},
+		"watch opened before the read":   {func(f *freshness) { f.opened(10) }, fresh},
+		"watch opened after the read":    {func(f *freshness) { f.opened(11) }, unverified},
+		"watch stopped":                  {func(f *freshness) { f.missed() }, unverified},
+		"watch stopped and resumed":      {func(f *freshness) { f.missed(); f.opened(13) }, unverified},
+		"request with an unknown effect": {func(f *freshness) { f.level = stale }, stale},
+		"stays stale without a read":     {func(f *freshness) { f.level = stale; f.opened(11); f.missed() }, stale},
+		"a new read refreshes it":        {func(f *freshness) { f.level = stale; f.read(12) }, fresh},
 	} {
 		f := &freshness{}
 		f.read(10)

@@ -22,7 +22,7 @@ import (
 var (
 	ctx   = context.Background()
 	etcd  clientv3.Config // with which all clients connect
-	quick = flag.Bool("quick", false, "measure so briefly that the figures only show that the benchmark works")
+	quick = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
 	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas or command")
 )
 

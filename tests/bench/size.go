@@ -15,7 +15,7 @@ import (
 // a figure grows with their number, the cost grows faster than the size.
 func sizes(most int, measure func(name string, n int)) func() {
 	return func() {
-		header("what", "number", "seconds", "requests for each", "operations", "client, µs", "etcd, µs")
+		header("what", "number", "seconds", "requests per item", "operations", "client, µs", "etcd, µs")
 		if *quick {
 			most /= 10
 		}
@@ -93,7 +93,7 @@ func held(name string, n int) {
 			}
 		})
 	})
-	costs("hold locks for a TTL", n, clients, func() { rest() })
+	costs("hold locks for one TTL", n, clients, func() { rest() })
 	costs("release locks", n, clients, func() { each(n, func(i int) { check(reports[i].Unlock()) }) })
 	check(c.Close())
 }
@@ -115,7 +115,7 @@ func takeTurns(name string, n, processes int) {
 	var running sync.WaitGroup
 	var turns atomic.Int64
 	ctx, cancel := context.WithCancel(ctx)
-	costs("begin to wait", n, clients, func() {
+	costs("start waiting", n, clients, func() {
 		for i := range n {
 			running.Go(func() {
 				all[i%len(all)].Do(ctx, name, "bench", func(context.Context, int64) error { turns.Add(1); return nil })
@@ -150,7 +150,7 @@ func followed(name string, n int) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	var shown, taken atomic.Int64 // names whose state was shown, and those with a holder
-	costs("begin to follow", n, clients, func() {
+	costs("start following", n, clients, func() {
 		for i := range n {
 			running.Go(func() {
 				known, held := false, false // a holder may be shown twice, after a request without an answer
@@ -169,7 +169,7 @@ func followed(name string, n int) {
 		}
 		until(func() bool { return shown.Load() == int64(n) })
 	})
-	costs("follow for a TTL", n, clients, func() { rest() })
+	costs("follow for one TTL", n, clients, func() { rest() })
 	costs("see a new holder", n, clients, func() {
 		each(n, func(i int) { check(other.Lock(fmt.Sprint(name, i), "bench", nil).Err) })
 		until(func() bool { return taken.Load() == int64(n) })
@@ -198,11 +198,11 @@ func replicas(name string, n int) {
 		all = append(all, f.start())
 		f.await(21)
 	})
-	costs("it shuts down", n, clients, func() {
+	costs("a replica shuts down", n, clients, func() {
 		go all[20].end()
 		f.await(20)
 	})
-	costs("partitions at rest for a TTL", n, clients, func() { rest() })
+	costs("partitions idle for one TTL", n, clients, func() { rest() })
 	for _, r := range all[:20] {
 		r.end()
 	}

@@ -28,7 +28,7 @@ var (
 	bare       = way{"bare transactions", openBare}
 )
 
-var errTaken = errors.New("a lock is taken that no other client wants")
+var errTaken = errors.New("an uncontended lock was already held")
 
 func newLocker(etcd clientv3.Config) locker.Client {
 	c, err := locker.NewFromConfig(ctx, etcd, ttl)

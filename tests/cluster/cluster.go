@@ -119,7 +119,7 @@ func (c *cluster) await(ctx context.Context, members ...*member) error {
 			return m.answers(ctx), nil
 		})
 		if err != nil {
-			return fmt.Errorf("member %s does not answer: %w", m.name, err)
+			return fmt.Errorf("member %s is not responding: %w", m.name, err)
 		}
 	}
 	return nil

@@ -63,7 +63,7 @@ func main() {
 
 	var opts options
 	flag.IntVar(&opts.members, "members", 3, "number of members")
-	etcd := flag.String("etcd", cmp.Or(os.Getenv("LOCKER_ETCD"), "self"), "etcd binaries, one for each member in turn; self is the built-in one")
+	etcd := flag.String("etcd", cmp.Or(os.Getenv("LOCKER_ETCD"), "self"), "comma-separated etcd binaries, assigned to the members in turn; self is the built-in server")
 	flag.StringVar(&opts.dir, "dir", "", "keep data and logs here (default: a temporary directory)")
 	flag.DurationVar(&opts.heartbeat, "heartbeat", 100*time.Millisecond, "heartbeat interval")
 	flag.DurationVar(&opts.election, "election", time.Second, "election timeout")

@@ -117,7 +117,7 @@ func (m *member) end(ctx context.Context, sig syscall.Signal) error {
 	case <-m.exited:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("member %s has not ended: %w", m.name, ctx.Err())
+		return fmt.Errorf("member %s did not exit: %w", m.name, ctx.Err())
 	}
 }
 

@@ -33,7 +33,7 @@ import (
 )
 
 var (
-	seed = flag.Uint64("seed", 1, "decides when each client connects and calls, and which setup a call uses on real etcd")
+	seed = flag.Uint64("seed", 1, "random seed that determines when each client connects and calls, and which setup a call uses on real etcd")
 	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with and without authentication")
 	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
 	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")

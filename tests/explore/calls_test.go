@@ -204,11 +204,11 @@ const participation = 5 * time.Second
 // giveUpLater ends a call of Schedule or Share. finished is closed when the job is done, and may be
 // nil.
 func (u *user) giveUpLater(finished <-chan struct{}) {
-	end := &event{text: u.name + " does not take part any more", turn: slow, moved: true}
+	end := &event{text: u.name + " stops participating", turn: slow, moved: true}
 	end.due = time.Now().Add(participation * time.Duration(1+slices.Index(u.users, u)))
 	u.await(end, finished)
 	if syncutil.Closed(finished) {
-		u.await(&event{text: u.name + " has seen the end of the job", turn: ends}, nil)
+		u.await(&event{text: u.name + " sees that the job is done", turn: ends}, nil)
 	}
 	u.giveUp()
 }

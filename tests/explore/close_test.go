@@ -12,16 +12,16 @@ import (
 // checkClosed checks that Close has returned in time, and that it leaves nothing.
 func (c *client) checkClosed(err error, took time.Duration) {
 	if took > timeout+grace {
-		c.broken("Close of client %s has taken %v", c.name, took)
+		c.broken("Close of client %s took %v", c.name, took)
 	}
 	if st := c.Stats(); !delayed && st.Waiting > 0 || st.Held+st.Queued+st.Sessions+st.Watches > 0 {
-		c.broken("client %s is closed, and has %+v", c.name, st)
+		c.broken("client %s is closed but still reports %+v", c.name, st)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for key, kv := range c.keys {
 		if err == nil && c.worst < late && c.restores == 0 && c.owners[kv.Lease] == c.name && !c.mayLeave(kv.Lease) {
-			c.broken("client %s is closed, and the key %s is left", c.name, key)
+			c.broken("client %s is closed but left the key %s behind", c.name, key)
 		}
 	}
 }
@@ -45,7 +45,7 @@ func (c *client) checkLeases() {
 	c.leasesChecked = true
 	for _, l := range resp.Leases {
 		if c.owners[l.ID] == c.name && !c.mayLeave(l.ID) {
-			c.broken("client %s is closed, and one of its leases is left", c.name)
+			c.broken("client %s is closed but left a lease behind", c.name)
 		}
 	}
 }
@@ -112,7 +112,7 @@ func (h *history) checkGoroutines() {
 				ofLibrary[address] = is
 			}
 			if is {
-				h.broken("all clients are closed, and a goroutine is left:\n%s", stacks())
+				h.broken("a goroutine is still running after all clients were closed:\n%s", stacks())
 				return
 			}
 		}

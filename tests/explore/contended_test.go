@@ -48,7 +48,7 @@ func (h *hold) checkSignal() {
 		return h.conflicts(u) && queues && u.called > 0 && (u.ended == 0 || u.ended >= h.began || u.isAffected())
 	}
 	if !slices.ContainsFunc(h.users, explains) && len(h.taken) == 0 && h.restores == 0 && !h.isAffected() {
-		h.broken("%s is told of a waiter, but nobody has waited", h.name)
+		h.broken("%s was notified of a waiter, but no one was waiting", h.name)
 	}
 }
 
@@ -71,7 +71,7 @@ func (h *hold) checkWaiters(most time.Duration) {
 	for _, u := range h.users {
 		if waited := min(time.Since(u.since), time.Since(h.watchedSince), time.Since(h.calm)); h.conflicts(u) && u.isWaiting() && waited >= most {
 			h.contended = nil
-			h.broken("%s is not told that %s has been waiting for %v", h.name, u.name, waited)
+			h.broken("%s was not notified that %s has been waiting for %v", h.name, u.name, waited)
 		}
 	}
 }

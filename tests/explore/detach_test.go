@@ -123,9 +123,9 @@ func (h *hold) byToken(what string, by *client, call func() error) error {
 	err := call()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.note("%s: %s in client %s has returned %v", h.name, what, by.name, err)
+	h.note("%s: %s in client %s returned %v", h.name, what, by.name, err)
 	if took := time.Since(began); took > timeout+grace {
-		h.broken("%s: %s has taken %v", h.name, what, took)
+		h.broken("%s: %s took %v", h.name, what, took)
 	}
 	switch {
 	case err == nil:

@@ -57,7 +57,7 @@ func parseFigures(t *testing.T, output string) (f figures) {
 	_, err := fmt.Sscanf(figuresLine.FindString(output), figuresFormat, &f.cases, &f.of, &f.histories, &f.left,
 		&f.outcomes, &percent, &f.leases, &percent, &f.broken)
 	if err != nil {
-		t.Errorf("a process has not printed what it has explored: %v", err)
+		t.Errorf("a subprocess did not print its summary: %v", err)
 	}
 	return f
 }

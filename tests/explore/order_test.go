@@ -32,7 +32,7 @@ func (h *history) checkTurn(kv *mvccpb.KeyValue) {
 		other := h.owners[entry.Lease]
 		longer := own == 0 || entry.CreateRevision < own
 		if strings.HasPrefix(key, queue) && other != owner && longer && h.waitsAt(other) && !(before == nil && own == 0 && h.tries(kv)) {
-			h.broken("client %s gets %s at revision %d before client %s, which has waited for a longer time", owner, name, kv.ModRevision, other)
+			h.broken("client %s got %s at revision %d ahead of client %s, which had waited longer", owner, name, kv.ModRevision, other)
 		}
 	}
 }
@@ -77,7 +77,7 @@ func (h *history) checkFree() {
 	}
 	for _, u := range h.users {
 		if idle := min(time.Since(h.used), time.Since(h.calm), time.Since(u.since)); u.isWaiting() && idle > mostIdle {
-			h.broken("%s waits for a lock that has been free for %v", u.name, idle)
+			h.broken("%s is waiting for a lock that has been free for %v", u.name, idle)
 			h.used = time.Now()
 		}
 	}
@@ -90,7 +90,7 @@ func (h *hold) checkPlace() {
 	}
 	for _, u := range h.users {
 		if u.client == h.client && u != h.user && h.waits && !h.pauses && u.isWaiting() && u.called < h.called && u.call.name == h.call.name && !h.reads() {
-			h.broken("%s gets the lock before %s, which has called %s earlier", h.name, u.name, u.call.name)
+			h.broken("%s got the lock ahead of %s, which called %s first", h.name, u.name, u.call.name)
 		}
 	}
 }

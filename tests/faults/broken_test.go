@@ -21,7 +21,7 @@ func TestRules(t *testing.T) {
 	released := call(a, ended, 2, 3, "", 10)
 	second := call(b, acquired, 1, 3, "b", 20)
 	changes := []change{{10, "a"}, {20, "b"}}
-	cutOff := []fault{{"cut off", 0, at(1), at(7)}}
+	cutOff := []fault{{"partitioned", 0, at(1), at(7)}}
 	killed := call(&process{number: 3, slot: 0, killed: at(6)}, acquired, 0, 1, "a", 10)
 
 	for what, test := range map[string]struct {
@@ -30,21 +30,21 @@ func TestRules(t *testing.T) {
 		faults  []fault
 		broken  string // "" if no rule is broken
 	}{
-		"a hand-over":                        {[]record{first, released, second}, changes, nil, ""},
-		"reads and refusals":                 {[]record{first, call(b, read, 0, 1, "", 0), call(b, read, 1, 2, "a", 0), call(b, refused, 1, 2, "", 0), released}, changes[:1], nil, ""},
-		"two holders":                        {[]record{first, call(a, ended, 4, 5, "", 10), second}, changes, nil, "not linearizable"},
-		"a read of an old holder":            {[]record{first, released, second, call(a, read, 4, 5, "a", 0)}, changes, nil, "not linearizable"},
-		"a free lock is refused":             {[]record{first, released, call(b, refused, 4, 5, "", 0)}, changes[:1], nil, "not linearizable"},
-		"a loss":                             {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 7, "b", 20)}, changes, cutOff, ""},
-		"a loss that the holder learns late": {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 5.9, "b", 20)}, changes, cutOff, "not linearizable"},
-		"a loss without a reason":            {[]record{first, with(call(a, ended, 6, 0, "", 10), lost)}, changes[:1], nil, "without a reason"},
-		"two holders, and one is killed":     {[]record{killed, second}, changes, []fault{{kill, 0, at(6), at(7)}}, "not linearizable"},
-		"a kill soon after another fault":    {[]record{killed, second}, changes, []fault{{"stopped", 0, at(1.5), at(5.9)}, {kill, 0, at(6), at(7)}}, ""},
-		"a token that etcd never had":        {[]record{first, released}, nil, nil, "etcd never had that"},
-		"a holder without a record":          {[]record{call(b, read, 0, 1, "a", 0)}, changes[:1], nil, ""},
-		"a late return":                      {[]record{with(first, func(r *record) { r.Limit = at(0.4) }), released}, changes[:1], nil, "after its limit"},
-		"an error":                           {[]record{with(call(a, failed, 0, 1, "", 0), func(r *record) { r.Err = "refused" })}, nil, nil, "without a reason"},
-		"a wait for a free lock":             {[]record{first, released, call(b, acquired, 1, 7, "b", 20)}, changes, nil, "waited for 4s"},
+		"a handoff":                             {[]record{first, released, second}, changes, nil, ""},
+		"reads and rejections":                  {[]record{first, call(b, read, 0, 1, "", 0), call(b, read, 1, 2, "a", 0), call(b, refused, 1, 2, "", 0), released}, changes[:1], nil, ""},
+		"two holders":                           {[]record{first, call(a, ended, 4, 5, "", 10), second}, changes, nil, "not linearizable"},
+		"a stale read of the holder":            {[]record{first, released, second, call(a, read, 4, 5, "a", 0)}, changes, nil, "not linearizable"},
+		"a request for a free lock is rejected": {[]record{first, released, call(b, refused, 4, 5, "", 0)}, changes[:1], nil, "not linearizable"},
+		"a lost lock":                           {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 7, "b", 20)}, changes, cutOff, ""},
+		"the holder notices the loss too late":  {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 5.9, "b", 20)}, changes, cutOff, "not linearizable"},
+		"an unexplained loss":                   {[]record{first, with(call(a, ended, 6, 0, "", 10), lost)}, changes[:1], nil, "without a reason"},
+		"two holders, one of which is killed":   {[]record{killed, second}, changes, []fault{{kill, 0, at(6), at(7)}}, "not linearizable"},
+		"a kill soon after another fault":       {[]record{killed, second}, changes, []fault{{"stopped", 0, at(1.5), at(5.9)}, {kill, 0, at(6), at(7)}}, ""},
+		"a token that etcd never had":           {[]record{first, released}, nil, nil, "etcd never had that"},
+		"a holder without a record":             {[]record{call(b, read, 0, 1, "a", 0)}, changes[:1], nil, ""},
+		"a late return":                         {[]record{with(first, func(r *record) { r.Limit = at(0.4) }), released}, changes[:1], nil, "after its limit"},
+		"an error":                              {[]record{with(call(a, failed, 0, 1, "", 0), func(r *record) { r.Err = "refused" })}, nil, nil, "without a reason"},
+		"a wait for a free lock":                {[]record{first, released, call(b, acquired, 1, 7, "b", 20)}, changes, nil, "waited for 4s"},
 	} {
 		t.Run(what, func(t *testing.T) {
 			h := &history{records: test.records, changes: map[string][]change{"name": test.changes}, faults: test.faults}

@@ -22,7 +22,7 @@ import (
 
 var (
 	length = flag.Duration("for", 30*time.Second, "how long each test runs")
-	seed   = flag.Uint64("seed", 1, "the seed of the schedule; etcd requires a password if it is odd")
+	seed   = flag.Uint64("seed", 1, "random seed for the fault schedule; odd seeds enable authentication")
 )
 
 const (
@@ -176,7 +176,7 @@ func (c *campaign) memberFaults() []kind {
 	kinds := []kind{
 		{"member killed", nobody, strikeOne((*etcdtest.Cluster).Kill, (*etcdtest.Cluster).Start)},
 		{"member frozen", nobody, strikeOne((*etcdtest.Cluster).Freeze, (*etcdtest.Cluster).Thaw)},
-		{"member cut off from the others", nobody, strikeOne((*etcdtest.Cluster).Isolate, (*etcdtest.Cluster).Join)},
+		{"member partitioned from its peers", nobody, strikeOne((*etcdtest.Cluster).Isolate, (*etcdtest.Cluster).Join)},
 		{"two members killed", everybody, func(which int, length time.Duration) error {
 			members := []int{which % 3, (which + 1) % 3}
 			if err := c.cluster.Kill(members...); err != nil {
@@ -239,12 +239,12 @@ func (c *campaign) clientFaults() []kind {
 			time.Sleep(ttl + length)
 			return p.cmd.Process.Signal(syscall.SIGCONT)
 		}},
-		{"client cut off", client, network(func(n etcdtest.Network, _ int) { n.Swallow() }, ttl)},
-		{"answers to a client lost", client, network(func(n etcdtest.Network, _ int) { n.Swallow(etcdtest.ToClient) }, ttl)},
-		{"one member silent to a client", nobody, network(func(n etcdtest.Network, member int) { n[member].Swallow() }, 0)},
+		{"client partitioned", client, network(func(n etcdtest.Network, _ int) { n.Swallow() }, ttl)},
+		{"responses to a client dropped", client, network(func(n etcdtest.Network, _ int) { n.Swallow(etcdtest.ToClient) }, ttl)},
+		{"one member unreachable from a client", nobody, network(func(n etcdtest.Network, member int) { n[member].Swallow() }, 0)},
 		{"connections reset", nobody, network(func(n etcdtest.Network, _ int) { n.Cut() }, 0)},
 		{"slow network", nobody, network(func(n etcdtest.Network, _ int) { n.Jitter(5*time.Millisecond, 50*time.Millisecond) }, 0)},
-		{"narrow network", nobody, network(func(n etcdtest.Network, _ int) { n.Throttle(64 << 10) }, 0)},
+		{"low bandwidth", nobody, network(func(n etcdtest.Network, _ int) { n.Throttle(64 << 10) }, 0)},
 	}
 }
 

@@ -191,7 +191,7 @@ func (c *campaign) unseal() {
 		if time.Duration(lease.GrantedTTL)*time.Second > time.Minute {
 			_, err := c.etcd.Revoke(c.t.Context(), l.ID)
 			require.NoError(c.t, err)
-			c.t.Log("a partition was taken after a panic")
+			c.t.Log("revoked a lease that kept a partition locked after a panic")
 		}
 	}
 }

@@ -80,7 +80,7 @@ func TestLargeAnswer(t *testing.T) {
 		names = append(names, etcdtest.NewName())
 		require.NoError(t, holder.Lock(names[len(names)-1], strings.Repeat("v", locker.MaxValue), nil).Err)
 	}
-	etcdtest.Eventually(t, "an answer is that large", func() bool {
+	etcdtest.Eventually(t, "a response exceeds 4 MiB", func() bool {
 		for _, r := range lockAll(c, names) {
 			require.NoError(t, r.Err)
 			require.Equal(t, locker.Fail, r.Msg)

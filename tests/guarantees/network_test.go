@@ -28,7 +28,7 @@ func TestOutage(t *testing.T) {
 			network := etcdtest.NewNetwork(t, machines)
 			return network.Endpoints(), func() { network.Each((*etcdtest.Proxy).Refuse); network.Cut() }, network.Heal
 		},
-		"silence": func(t *testing.T) ([]string, func(), func()) {
+		"unresponsive": func(t *testing.T) ([]string, func(), func()) {
 			network := etcdtest.NewNetwork(t, machines)
 			return network.Endpoints(), func() { network.Swallow() }, network.Heal
 		},

@@ -13,7 +13,7 @@ import (
 )
 
 // part is set in the processes that Run starts.
-var part = flag.String("part", "", "do only this part of the test, such as 0/2; empty means all, with a process for each processor")
+var part = flag.String("part", "", "run only this shard of the test, such as 0/2; if empty, run all shards with one process per CPU")
 
 // Run runs the test t in several processes. It logs their outputs, and returns them. In these
 // processes it returns nil at once, and Mine says what they do.

@@ -15,7 +15,7 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-var days = flag.Int("days", 3, "the number of days that TestYear simulates")
+var days = flag.Int("days", 3, "number of days that TestYear simulates")
 
 // Three replicas in Helsinki run a nightly and an hourly job, from the days before summer time
 // begins. Each day has a trouble. Each time of both schedules has a run, or a later one stands for
@@ -113,7 +113,7 @@ func TestYear(t *testing.T) {
 				}
 			}
 			require.LessOrEqual(t, repeated, *days, name)
-			t.Logf("%s: %d times, %d runs, %d of them repeated", name, times, len(runs[name]), repeated)
+			t.Logf("%s: %d ticks, %d runs, %d of them repeated", name, times, len(runs[name]), repeated)
 		}
 		t.Log("troubles:", troubles)
 	})

@@ -298,6 +298,6 @@ func TestConn_StaysOpenWhileATokenIsRequested(t *testing.T) {
 		}
 		require.NoError(t, d.intercept(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil, request))
 		_, err := conns[0].Write([]byte("x"))
-		require.Error(t, err, "etcd is silent without a reason")
+		require.Error(t, err, "with no login in progress, an unresponsive connection should be closed")
 	})
 }

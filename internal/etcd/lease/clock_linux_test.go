@@ -28,13 +28,13 @@ func TestReading_Valid(t *testing.T) {
 		monotonic, wall time.Duration // since the reading
 		valid           bool
 	}{
-		{"at once", 0, 0, true},
+		{"immediately", 0, 0, true},
 		{"a moment later", ms / 2, ms / 2, true},
 		{"too late", ms, ms, false},
 		{"suspended", ms / 2, time.Minute, false},
-		{"suspended, and the wall clock set back by less", ms / 2, 3 * ms, false},
-		{"suspended, and the wall clock set back by as much", 2 * ms, 2 * ms, false},
-		{"the wall clock set back", ms / 2, -time.Hour, false},
+		{"suspended, wall clock set back by less", ms / 2, 3 * ms, false},
+		{"suspended, wall clock set back by the same amount", 2 * ms, 2 * ms, false},
+		{"wall clock set back", ms / 2, -time.Hour, false},
 	} {
 		r := reading{boot: time.Hour, monotonic: time.Minute, wall: 1000 * time.Hour}
 		require.Equal(t, c.valid, r.valid(r.monotonic+c.monotonic, r.wall+c.wall), c.name)

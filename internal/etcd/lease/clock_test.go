@@ -46,10 +46,10 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 				l := startLease(t, time.Minute, &fakeEtcd{})
 				time.Sleep(c.after)
 				suspended.Add(int64(c.suspended))
-				require.Equal(t, !c.lost, l.Remaining() > 0, "known at once")
+				require.Equal(t, !c.lost, l.Remaining() > 0, "Remaining should reflect the suspension immediately")
 				time.Sleep(maxSleep)
 				synctest.Wait()
-				require.Equal(t, c.lost, syncutil.Closed(l.ctx.Done()), "reported within a second")
+				require.Equal(t, c.lost, syncutil.Closed(l.ctx.Done()), "a loss should be reported within a second")
 				if !c.lost {
 					survives(t, l, time.Minute)
 				}

@@ -28,10 +28,10 @@ func TestDo_LooksAgainAfterTheProcessStoodStill(t *testing.T) {
 		took    time.Duration
 		err     error
 	}{
-		"etcd is healthy":         {time.Minute, false, true, time.Second, nil},
-		"etcd is silent":          {time.Minute, false, false, time.Second + recovery, ErrNoAnswer},
-		"the caller has given up": {time.Minute, true, true, time.Second, context.Canceled},
-		"no standstill":           {beat, false, true, time.Second, ErrNoAnswer},
+		"etcd is healthy":      {time.Minute, false, true, time.Second, nil},
+		"etcd is unresponsive": {time.Minute, false, false, time.Second + recovery, ErrNoAnswer},
+		"the caller gave up":   {time.Minute, true, true, time.Second, context.Canceled},
+		"no pause":             {beat, false, true, time.Second, ErrNoAnswer},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -71,13 +71,13 @@ func TestExtension_AfterTheProcessStoodStill(t *testing.T) {
 			conn.standstill.freeze(time.Minute)
 			require.Equal(t, recovery, extension(time.Now()))
 			require.Equal(t, time.Minute, conn.StoodStill())
-			require.Equal(t, recovery, extension(time.Now().Add(-time.Second)), "the deadline has passed meanwhile")
-			require.Zero(t, extension(time.Now().Add(-time.Hour)), "the process stood still after the deadline")
+			require.Equal(t, recovery, extension(time.Now().Add(-time.Second)), "the deadline passed during the pause")
+			require.Zero(t, extension(time.Now().Add(-time.Hour)), "the pause began after the deadline")
 			time.Sleep(recovery)
 		}
 		conn.Close()
 		time.Sleep(time.Hour)
-		require.LessOrEqual(t, extension(time.Now()), time.Duration(0), "nothing notes the time any more")
+		require.LessOrEqual(t, extension(time.Now()), time.Duration(0), "a closed connection should stop detecting pauses")
 	})
 }
 

@@ -35,12 +35,12 @@ func TestOpener_AvoidsAMember(t *testing.T) {
 		opened  int
 		err     error
 	}{
-		{"another member at once", 3, []string{"b", "c"}, t.Context(), "b", 1, nil},
+		{"another member on the first try", 3, []string{"b", "c"}, t.Context(), "b", 1, nil},
 		{"the same member twice", 3, []string{"a", "a", "b"}, t.Context(), "b", 3, nil},
 		{"always the same member", 3, []string{"a", "a", "a", "a", "a", "a"}, t.Context(), "a", 5, nil},
 		{"only one member", 1, []string{"a", "a"}, t.Context(), "a", 1, nil},
-		{"refused", 3, []string{"a", ""}, t.Context(), "", 2, errRefused},
-		{"ctx is done", 3, []string{"b"}, ended, "", 1, context.Canceled},
+		{"rejected", 3, []string{"a", ""}, t.Context(), "", 2, errRefused},
+		{"context is done", 3, []string{"b"}, ended, "", 1, context.Canceled},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			conn := newConn(t)
@@ -64,8 +64,8 @@ func TestOpener_AvoidsAMember(t *testing.T) {
 			}
 			for _, ctx := range opened {
 				md, _ := metadata.FromOutgoingContext(ctx)
-				require.NotEmpty(t, md.Get(rpctypes.MetadataRequireLeaderKey), "etcd must end the stream if the member has no leader")
-				require.Error(t, ctx.Err(), "Open has left a stream open")
+				require.NotEmpty(t, md.Get(rpctypes.MetadataRequireLeaderKey), "etcd must close the stream if the member has no leader")
+				require.Error(t, ctx.Err(), "Open leaked a stream")
 			}
 		})
 	}
