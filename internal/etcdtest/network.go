@@ -56,17 +56,17 @@ func (n Network) Throttle(rate int) { n.Each(func(p *Proxy) { p.Throttle(rate) }
 // Partitions cut off a client whose lease has that TTL; the times in them are part of the fault.
 var Partitions = map[string]func(n Network, ttl time.Duration){
 	"both ways": func(n Network, _ time.Duration) { n.Swallow() },
-	"answers only": func(n Network, _ time.Duration) { // its renewals still arrive
+	"responses only": func(n Network, _ time.Duration) { // its renewals still arrive
 		n.Swallow(ToClient)
 	},
-	"answers delivered late": func(n Network, ttl time.Duration) {
+	"responses delivered late": func(n Network, ttl time.Duration) {
 		n.Hold(ToClient)
 		time.Sleep(ttl / 2) // renewals go out
 		n.Hold(ToServer)
 		time.Sleep(ttl / 3)
 		n.Delay(0, ToClient)
 	},
-	"slow answers, then none": func(n Network, ttl time.Duration) {
+	"slow responses, then none": func(n Network, ttl time.Duration) {
 		n.Delay(ttl/9, ToClient)
 		time.Sleep(ttl / 2) // a renewal, at least, is answered late, but not too late
 		n.Swallow()

@@ -43,7 +43,7 @@ func TestPartition(t *testing.T) {
 		beside := rival(t, name, ours)
 		running.Go(func() { // at moments all over three renewal intervals
 			time.Sleep(ttl * time.Duration(i) / trials)
-			strike := etcdtest.Partitions[[]string{"both ways", "answers delivered late", "slow answers, then none"}[i%3]]
+			strike := etcdtest.Partitions[[]string{"both ways", "responses delivered late", "slow responses, then none"}[i%3]]
 			strike(n, ttl)
 		})
 		running.Go(func() {

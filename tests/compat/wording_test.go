@@ -10,8 +10,7 @@ import (
 )
 
 // reworded replaces the message texts that released tests expect with the current ones. Wording is
-// not part of the compatibility promise, and this way those tests keep all their assertions. Where
-// two entries start alike, the longer one must come first.
+// not part of the compatibility promise, and this way those tests keep all their assertions.
 var reworded = strings.NewReplacer(
 	// Errors.
 	`files.CA+" has no certificate"`, `"no certificates found in "+files.CA`,
@@ -19,12 +18,13 @@ var reworded = strings.NewReplacer(
 	`good.Key + " has no certificate"`, `"no certificates found in " + good.Key`,
 	`"needs a key"`, `"must be set together"`,
 	`"needs a certificate"`, `"must be set together"`,
-	`"KV cannot be used: a wrapper of type <nil>"`, `"unsupported KV wrapper <nil>"`,
-	`"KV cannot be used: a wrapper"`, `"unsupported KV wrapper locker_test.otherKV"`,
-	`"KV cannot be used"`, `"unsupported KV wrapper"`,
+	`"KV cannot be used: a wrapper of type <nil>"`, `"KV (<nil>) includes an unsupported wrapper"`,
+	`"KV cannot be used: a wrapper"`, `") includes an unsupported wrapper"`,
+	`"KV cannot be used"`, `"unsupported wrapper"`,
 	`"before etcd has answered"`, `"before etcd responded"`,
 	`"deleted or replaced"`, `"deleted or overwritten"`,
 	`"from 1 to 16384, and is 0"`, `"between 1 and 16384, got 0"`,
+	`"from 1 to 16384"`, `"between 1 and 16384"`,
 	`"no function given"`, `"nil callback"`,
 	`"the schedule has no further time"`, `"schedule has no more ticks"`,
 	`"this process stood still for"`, `"the process was paused for"`,
@@ -33,6 +33,7 @@ var reworded = strings.NewReplacer(
 	"read the password of the user", "read password for user",
 	"the client has no session with etcd", "client has no etcd lease",
 	"the lease could not be renewed in time", "lease could not be renewed in time",
+	"the server closed the connection without an answer; check whether it uses TLS", "server closed the connection without responding; check whether it requires TLS",
 	"the name or the password is empty", "username or password is empty",
 
 	// Log messages.

@@ -29,7 +29,7 @@ func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 		case v.IsValid() && v.Type() == unwrapped:
 			return prefix, nil
 		case !v.IsValid() || v.Type() != ordered && v.Type() != inNamespace || v.IsNil():
-			return "", fmt.Errorf("locker: unsupported KV wrapper %T on the etcd client, which locker would bypass: "+
+			return "", fmt.Errorf("locker: etcd client's KV (%T) includes an unsupported wrapper that locker would bypass: "+
 				"call NewFromClient before you set the wrapper, and use WithPrefix if it adds a prefix", cli.KV)
 		}
 		if v.Type() == inNamespace {
