@@ -20,19 +20,19 @@ import (
 
 // changed names the tests of each version that today's code need not pass, each with the reason.
 var changed = map[string]map[string]string{released: {
-	"TestOddArguments": "A TTL of more than a year is refused, because it is a time.Duration by mistake.",
+	"TestOddArguments": "A TTL of more than a year is rejected as a time.Duration passed by mistake.",
 	"TestTTL_Duration": "The same.",
 
-	"TestLockWait_CtxEnds": "If etcd is silent until the deadline of a ctx, the error is ErrNoAnswer.",
+	"TestLockWait_CtxEnds": "If etcd doesn't respond before the context's deadline, the error is ErrNoAnswer.",
 	"TestHolders_CtxEnds":  "The same.",
 
-	"TestSchedule_Changed": "After a change of the schedule, no run begins at once.",
+	"TestSchedule_Changed": "Changing the schedule no longer triggers a run.",
 
 	"TestHolders":           "It compares whole values, and Holder has the new field LeaseID.",
 	"TestFollow":            "The same.",
 	"TestSemaphore_Holders": "The same.",
 }, latest: {
-	"TestSchedule_Changed": "After a change of the schedule, no run begins at once.",
+	"TestSchedule_Changed": "Changing the schedule no longer triggers a run.",
 	"TestShare_FnPanics":   "It calls runtime.Goexit in place of a panic, and that counts as a return.",
 	"TestReport_JSON":      "The error of a wait behind another goroutine of the client names the holder.",
 
