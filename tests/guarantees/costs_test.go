@@ -18,7 +18,7 @@ import (
 func TestMemoryOfHeldLocks(t *testing.T) {
 	for kind, test := range map[string]struct {
 		newQuit func() chan bool
-		most    uint64 // bytes for each lock, with the stacks of goroutines
+		most    int64 // bytes for each lock, with the stacks of goroutines
 	}{
 		"without quit":        {func() chan bool { return nil }, 2000},
 		"with a quit channel": {func() chan bool { return make(chan bool) }, 7000},
@@ -50,15 +50,16 @@ func TestMemoryOfHeldLocks(t *testing.T) {
 	}
 }
 
-// memory returns the memory that is in use when goroutines and the garbage collector have come to
-// rest.
-func memory() uint64 {
-	least := uint64(math.MaxUint64)
+// memory returns the bytes of heap and stack in use once the process is idle. The result is signed
+// because a difference can be negative: the stacks that the runtime caches for finished goroutines
+// vary by up to 3 MB, which is more than 5,000 locks without a quit channel add to the heap.
+func memory() int64 {
+	least := int64(math.MaxInt64)
 	for range 10 {
 		var m runtime.MemStats
 		runtime.GC()
 		runtime.ReadMemStats(&m)
-		least = min(least, m.HeapAlloc+m.StackInuse)
+		least = min(least, int64(m.HeapAlloc+m.StackInuse))
 		time.Sleep(20 * time.Millisecond)
 	}
 	return least
