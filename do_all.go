@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/PumpkinSeed/locker/internal/holds"
-	"github.com/PumpkinSeed/locker/internal/several"
+	"github.com/PumpkinSeed/locker/internal/multilock"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
@@ -75,7 +75,7 @@ func (c Client) checkAll(ctx context.Context, names []string, value string) erro
 	return nil
 }
 
-// lockAll adapts the locks of one DoAll call to several.Acquire.
+// lockAll adapts the locks of one DoAll call to multilock.Acquire.
 type lockAll struct {
 	client  Client
 	names   []string
@@ -95,7 +95,7 @@ func (l *lockAll) acquire(ctx context.Context) (held int, err error) {
 	ctx, cancel := l.context(ctx)
 	defer cancel()
 	l.ctx = ctx
-	held, err = several.Acquire(len(l.names), l)
+	held, err = multilock.Acquire(len(l.names), l)
 	l.keep(held)
 	return held, err
 }

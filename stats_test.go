@@ -116,7 +116,7 @@ func TestHealth_NoSpace(t *testing.T) {
 }
 
 // If the client has no session, it requests another one, and says once that it has none.
-func TestHealth_NoSession(t *testing.T) {
+func TestHealth_NoLease(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var log bytes.Buffer
 		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))

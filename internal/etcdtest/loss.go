@@ -13,15 +13,15 @@ type Loss struct {
 func FollowLoss(done <-chan struct{}, remaining func() time.Duration) <-chan Loss {
 	told := make(chan Loss, 1)
 	go func() {
-		look := time.NewTicker(5 * time.Millisecond)
-		defer look.Stop()
+		poll := time.NewTicker(5 * time.Millisecond)
+		defer poll.Stop()
 		for l := (Loss{}); ; {
 			select {
 			case <-done:
 				l.Told = time.Now()
 				told <- l
 				return
-			case <-look.C:
+			case <-poll.C:
 				at := time.Now() // before the look, so that a delay makes the deadline no later than it is
 				if left := remaining(); left > 0 && at.Add(left).After(l.Deadline) {
 					l.Deadline = at.Add(left)

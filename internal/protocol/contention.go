@@ -23,7 +23,7 @@ func (c *Client) Contended(h *holds.Hold) <-chan struct{} {
 		if name, ok := keys.RWLockOf(h.Name); ok && strings.HasPrefix(h.Name, keys.Readers(name)) {
 			watch = c.watchDoor
 		}
-		err := c.Endure(h.Name).repeat(ctx, func() error { return watch(ctx, h, found) })
+		err := c.NewRetrier(h.Name).repeat(ctx, func() error { return watch(ctx, h, found) })
 		if ctx.Err() == nil && !c.Closed() {
 			c.log.Warn("locker: cannot watch for waiters; Contended will miss other clients", "key", h.Name, "cause", err)
 		}

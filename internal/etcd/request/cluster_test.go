@@ -162,7 +162,7 @@ func (e *endpoints) newConnWith(option grpc.DialOption) *Conn {
 // Two clusters have the same user. Each one refuses the login tokens of the other, and no refusal
 // has the ID of a cluster.
 func TestDo_FindsASecondClusterThatRefusesTheToken(t *testing.T) {
-	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareToken": {ShareToken}, "another configuration": nil} {
+	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				e := newEndpoints(t)
@@ -218,7 +218,7 @@ func TestVerify_FindsASecondClusterWithTheSameID(t *testing.T) {
 			e := newEndpoints(t)
 			e.start("a", e.openCluster())
 			e.serve("b", e.openCluster().Members()[member])
-			conn := e.newConn(ShareToken)
+			conn := e.newConn(ShareAuthToken)
 			require.ErrorContains(t, conn.start(), "different etcd clusters that share the ID 1")
 			for range 30 {
 				conn.Settle()
@@ -248,7 +248,7 @@ func TestVerify_MissWithinOneCluster(t *testing.T) {
 						time.Sleep(ms)
 					}
 					return err
-				}, ShareToken)
+				}, ShareAuthToken)
 				require.NoError(t, conn.start())
 				require.Greater(t, lookups.Load(), int64(2))
 			})
@@ -269,7 +269,7 @@ func TestVerify_ProbesEachMemberOnce(t *testing.T) {
 				probes.Add(1)
 			}
 			return invoke(ctx, method, req, reply, cc, opts...)
-		}, ShareToken)
+		}, ShareAuthToken)
 		var all sync.WaitGroup
 		for range 20 {
 			all.Go(func() { assert.NoError(t, conn.start()) })
@@ -285,7 +285,7 @@ func TestVerify_UnresponsiveMember(t *testing.T) {
 		e := newEndpoints(t)
 		cluster, frozen := e.newCluster(0xa), e.newCluster(0xb)
 		e.start("a", cluster)
-		conn := e.newConn(ShareToken)
+		conn := e.newConn(ShareAuthToken)
 		e.start("b", frozen)
 		frozen.Members()[1].Pause()
 		for _, want := range []time.Duration{maxStart, 0} {
@@ -325,7 +325,7 @@ func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
 	for what, c := range map[string]struct {
 		interceptors []grpc.UnaryClientInterceptor
 		most         int64 // logins a minute
-	}{"ShareToken": {[]grpc.UnaryClientInterceptor{ShareToken}, 0}, "another configuration": {nil, 4}} {
+	}{"ShareAuthToken": {[]grpc.UnaryClientInterceptor{ShareAuthToken}, 0}, "another configuration": {nil, 4}} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				e := newEndpoints(t)
@@ -382,7 +382,7 @@ func TestSettle(t *testing.T) {
 		e := newEndpoints(t)
 		clusters := map[string]*memetcd.Cluster{"a": e.newCluster(0xa), "b": e.newCluster(0xb)}
 		e.start("a", clusters["a"])
-		conn := e.newConn(ShareToken)
+		conn := e.newConn(ShareAuthToken)
 		var reported []error
 		conn.OnDataLost = func(err error) { reported = append(reported, err) }
 		settle := func(seconds int, names ...string) {
@@ -466,7 +466,7 @@ func TestSettle_FarFromEtcd(t *testing.T) {
 		e := newEndpoints(t)
 		e.delay = 1200 * time.Millisecond
 		e.start("a", e.newCluster(0xa))
-		conn := e.newConn(ShareToken)
+		conn := e.newConn(ShareAuthToken)
 		require.NoError(t, conn.read(time.Minute))
 		e.end("a")
 		e.start("a", e.newCluster(0xb))

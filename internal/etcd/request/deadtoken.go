@@ -38,7 +38,7 @@ const (
 // suspect starts a check of the login token if etcd has not answered for a while. The client calls
 // it when a request stays unanswered.
 func (t *tokens) suspect() {
-	if t.conn.Etcd.Username != "" && t.conn.Silence() >= suspectAfter && t.checking.CompareAndSwap(false, true) {
+	if t.conn.Etcd.Username != "" && t.conn.SinceResponse() >= suspectAfter && t.checking.CompareAndSwap(false, true) {
 		t.running.Go(t.check)
 	}
 }
@@ -89,7 +89,7 @@ func (t *tokens) replace() {
 
 // requestWithoutToken sends a login without a name, which etcd refuses after a read from a quorum.
 func requestWithoutToken(ctx context.Context, member *grpc.ClientConn) error {
-	ctx = unmark(ctx) // ShareToken must not share the answer
+	ctx = unmark(ctx) // ShareAuthToken must not share the answer
 	_, err := pb.NewAuthClient(member).Authenticate(ctx, &pb.AuthenticateRequest{})
 	return err
 }

@@ -76,7 +76,7 @@ func (c *Conn) read(limit time.Duration) error {
 // before. The client logs in once, and the program's own requests on the same etcd client succeed,
 // too. After another restore, the client waits for a TTL before it logs in again.
 func TestDeadToken_AfterARestore(t *testing.T) {
-	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareToken": {ShareToken}, "another configuration": nil} {
+	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cluster, network := newSecuredNetwork(t, 3)
@@ -108,7 +108,7 @@ func TestDeadToken_AfterARestore(t *testing.T) {
 	}
 }
 
-// Without ShareToken, all requests wait for a login after an error, and the login waits with the
+// Without ShareAuthToken, all requests wait for a login after an error, and the login waits with the
 // dead token. The client logs in again when it has replaced that token.
 func TestDeadToken_LoginWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -134,7 +134,7 @@ func TestDeadToken_ClientsLogInOneAfterTheOther(t *testing.T) {
 		backup := cluster.Snapshot()
 		var conns []*Conn
 		for range 20 {
-			conns = append(conns, newUserConn(t, network, ShareToken))
+			conns = append(conns, newUserConn(t, network, ShareAuthToken))
 			require.NoError(t, conns[len(conns)-1].read(time.Second))
 		}
 		cluster.Restore(backup)
@@ -153,7 +153,7 @@ func TestDeadToken_ClientsLogInOneAfterTheOther(t *testing.T) {
 func TestDeadToken_NoLoginWhileEtcdIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
-		conn := newUserConn(t, network, ShareToken)
+		conn := newUserConn(t, network, ShareAuthToken)
 		require.NoError(t, conn.read(time.Second))
 		logins := network.Logins()
 		cluster.Leader().Pause()

@@ -91,10 +91,10 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 		if err = Error(err); unknown == nil && err != nil && !Classify(err).NotApplied {
 			unknown = err
 		}
-		if refused && (err == nil || TokenRefused(err)) {
+		if refused && (err == nil || AuthTokenRejected(err)) {
 			k.conn.recheck()
 		}
-		refused = TokenRefused(err)
+		refused = AuthTokenRejected(err)
 	})
 	var throughRaft, needsQuorum bool // etcd sends everything but plain reads through Raft
 	for _, op := range slices.Concat(t.Success, t.Failure) {
@@ -102,7 +102,7 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 		needsQuorum = needsQuorum || !op.GetRequestRange().GetSerializable()
 	}
 	sent := k.conn.Now()
-	resp, err := call(ctx, k.conn, k.KVClient.Txn, t, append(opts, AnswerOfAnySize, attempted)...)
+	resp, err := call(ctx, k.conn, k.KVClient.Txn, t, append(opts, NoRecvLimit, attempted)...)
 	if err = cmp.Or(unknown, err); err != nil {
 		return nil, Error(err)
 	}

@@ -101,7 +101,7 @@ func (l *login[T]) run(ctx context.Context, last *result[T], send func(context.C
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	err := rpctypes.Error(r.Err)
-	if l.pause = min(max(MaxBackoff, 2*l.pause), maxLoginPause); err == nil || TokenRefused(err) || errors.Is(err, rpctypes.ErrAuthNotEnabled) {
+	if l.pause = min(max(MaxBackoff, 2*l.pause), maxLoginPause); err == nil || AuthTokenRejected(err) || errors.Is(err, rpctypes.ErrAuthNotEnabled) {
 		l.pause = 0 // an operator may turn authentication on at any moment
 	}
 	last.retry = time.Now().Add(l.pause)

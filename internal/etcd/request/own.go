@@ -11,7 +11,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// ownLogins are those of an etcd client without ShareToken, which logs in by itself: before it
+// ownLogins are those of an etcd client without ShareAuthToken, which logs in by itself: before it
 // opens a stream, and when etcd has refused the token of a request. It gives the login up together
 // with the stream or the request. After a restart of etcd, many such clients would keep it busy
 // with logins for ever. So a Conn
@@ -25,8 +25,8 @@ type ownLogins struct {
 	wanted chan struct{} // closed at the next login; nil if the last token is good as far as the Conn knows
 }
 
-// NeedsTokens reports whether each stream costs a login, because the etcd client has no ShareToken.
-func (c *Conn) NeedsTokens() bool { return c.Etcd.Username != "" && !c.tokens.intercepted.Load() }
+// LogsInPerStream reports whether each stream costs a login, because the etcd client has no ShareAuthToken.
+func (c *Conn) LogsInPerStream() bool { return c.Etcd.Username != "" && !c.tokens.intercepted.Load() }
 
 // refused records that etcd has refused the token of a request that was sent then.
 func (o *ownLogins) refused(c *Conn, sent time.Time) {
@@ -53,9 +53,9 @@ func (o *ownLogins) done() {
 }
 
 // streamOpened records that the etcd client has opened a stream, for which it has logged in unless
-// it has ShareToken.
+// it has ShareAuthToken.
 func (t *tokens) streamOpened() {
-	if t.conn.NeedsTokens() {
+	if t.conn.LogsInPerStream() {
 		t.own.done()
 	}
 }
@@ -72,7 +72,7 @@ func (o *ownLogins) await(ctx context.Context, c *Conn) error {
 	o.mu.Lock()
 	wanted := o.wanted
 	o.mu.Unlock()
-	if wanted == nil || !c.NeedsTokens() {
+	if wanted == nil || !c.LogsInPerStream() {
 		return nil
 	}
 	until, cancel := syncutil.Until(ctx, wanted, func() error { return nil })
@@ -90,13 +90,13 @@ type refusedToken struct{ error }
 
 func (r refusedToken) Unwrap() error { return r.error }
 
-// afterLogin returns send for an etcd client without ShareToken.
+// afterLogin returns send for an etcd client without ShareAuthToken.
 func afterLogin[T any](c *Conn, send func(context.Context) (T, error)) func(context.Context) (T, error) {
 	return func(ctx context.Context) (value T, err error) {
 		if err := c.tokens.own.await(ctx, c); err != nil {
 			return value, err
 		}
-		if value, err = send(ctx); TokenRefused(err) {
+		if value, err = send(ctx); AuthTokenRejected(err) {
 			err = refusedToken{err}
 		}
 		return value, err
@@ -110,25 +110,25 @@ func withoutLogin[Request, Answer any](ctx context.Context, send func(context.Co
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	answer, err := send(ctx, r, append(opts, grpc.OnFinish(func(err error) {
-		if err = Error(err); TokenRefused(err) {
+		if err = Error(err); AuthTokenRejected(err) {
 			cancel(err)
 		}
 	}))...)
-	if refusal := context.Cause(ctx); TokenRefused(refusal) {
+	if refusal := context.Cause(ctx); AuthTokenRejected(refusal) {
 		err = refusal
 	}
 	return answer, err
 }
 
-// call sends a request, and lets only an etcd client with ShareToken log in.
+// call sends a request, and lets only an etcd client with ShareAuthToken log in.
 func call[Request, Answer any](ctx context.Context, c *Conn, send func(context.Context, Request, ...grpc.CallOption) (Answer, error),
 	r Request, opts ...grpc.CallOption) (Answer, error) {
-	if !c.NeedsTokens() {
+	if !c.LogsInPerStream() {
 		return send(ctx, r, opts...)
 	}
 	sent := time.Now()
 	answer, err := withoutLogin(ctx, send, r, opts...)
-	if TokenRefused(err) {
+	if AuthTokenRejected(err) {
 		c.tokens.own.refused(c, sent)
 	}
 	return answer, err

@@ -50,7 +50,7 @@ func (c *Conn) probeEndpoints(lease int64) {
 // probe checks one member. If the member knows the lease, probe sends it to witnesses.
 func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) {
 	header, missing, err := lookUp(ctx, member, lease)
-	if TokenRefused(err) {
+	if AuthTokenRejected(err) {
 		header = c.headerOfRejection(ctx, member)
 	}
 	if c.observeCluster(header.GetClusterId()) != nil || err != nil {
@@ -135,10 +135,10 @@ func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) 
 // headerOfRejection returns a header from a member that rejects the client's auth token, or nil. It
 // opens a watch, which is the only request that etcd rejects with a header.
 //
-// That costs an etcd client without ShareToken a login. While the client waits for one of two
+// That costs an etcd client without ShareAuthToken a login. While the client waits for one of two
 // clusters to disappear, it mostly skips the watch and assumes that both are still there.
 func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *pb.ResponseHeader {
-	if c.NeedsTokens() && c.isMixed() && c.tokens.own.since(time.Now().Add(-probeLoginInterval)) {
+	if c.LogsInPerStream() && c.isMixed() && c.tokens.own.since(time.Now().Add(-probeLoginInterval)) {
 		c.restartCountdown()
 		return nil
 	}

@@ -53,9 +53,9 @@ func (s *standstill) last() (began, ended time.Time) {
 	return s.began, s.ended
 }
 
-// StoodStill returns how long the process stood still, if it has gone on so recently that a late
+// RecentPause returns how long the process stood still, if it has gone on so recently that a late
 // answer is no sign of a fault. Otherwise it returns 0.
-func (c *Conn) StoodStill() time.Duration {
+func (c *Conn) RecentPause() time.Duration {
 	began, ended := c.standstill.last()
 	if time.Since(ended) >= recovery {
 		return 0

@@ -67,10 +67,10 @@ func TestExtension_AfterTheProcessStoodStill(t *testing.T) {
 		extension := func(deadline time.Time) time.Duration { return Limit{Deadline: deadline}.Extension(conn) }
 		for range 2 {
 			require.LessOrEqual(t, extension(time.Now()), time.Duration(0))
-			require.Zero(t, conn.StoodStill())
+			require.Zero(t, conn.RecentPause())
 			conn.standstill.freeze(time.Minute)
 			require.Equal(t, recovery, extension(time.Now()))
-			require.Equal(t, time.Minute, conn.StoodStill())
+			require.Equal(t, time.Minute, conn.RecentPause())
 			require.Equal(t, recovery, extension(time.Now().Add(-time.Second)), "the deadline passed during the pause")
 			require.Zero(t, extension(time.Now().Add(-time.Hour)), "the pause began after the deadline")
 			time.Sleep(recovery)
@@ -93,7 +93,7 @@ func TestDo_EndsAlthoughTheProcessStandsStillAgainAndAgain(t *testing.T) {
 			for range 10 {
 				time.Sleep(2500 * ms)
 				conn.standstill.freeze(2400 * ms)
-				conn.StoodStill()
+				conn.RecentPause()
 			}
 		})
 		r := Do(within(3*time.Second), conn, never[int])

@@ -17,9 +17,9 @@ type Stream[T any] struct {
 	Member string // the address
 	Cancel context.CancelFunc
 
-	// ForgetToken must be called if etcd has refused the token of the stream. The next stream then
+	// DropAuthToken must be called if etcd has refused the token of the stream. The next stream then
 	// gets another token, unless this one was new.
-	ForgetToken func()
+	DropAuthToken func()
 }
 
 // An Opener opens streams of one kind.
@@ -35,7 +35,7 @@ type Opener[T interface{ Context() context.Context }] struct {
 // stream lasts until life is done or the caller calls Cancel.
 func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], error) {
 	began := time.Now()
-	for o.conn.NeedsTokens() {
+	for o.conn.LogsInPerStream() {
 		r, err := o.get(ctx, avoid)
 		if err != nil {
 			return nil, err
@@ -102,7 +102,7 @@ func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempt
 
 // StreamNeedsLogin reports whether opening a stream now would cost a login.
 func (c *Conn) StreamNeedsLogin() bool {
-	return c.Etcd.Username != "" && (c.NeedsTokens() || c.tokens.shared.known() == nil)
+	return c.Etcd.Username != "" && (c.LogsInPerStream() || c.tokens.shared.known() == nil)
 }
 
 // KeepAliveOnce sends a single keepalive, without retries. On the wire, a unary call is a stream

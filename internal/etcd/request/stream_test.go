@@ -154,7 +154,7 @@ func TestOpener_LargeAnswers(t *testing.T) {
 		cluster := memetcd.New(memetcd.Config{Members: 2})
 		defer cluster.Close()
 		e.start("a", cluster)
-		conn := e.newConn(ShareToken)
+		conn := e.newConn(ShareAuthToken)
 		for range 5 {
 			put := &pb.PutRequest{Key: []byte("key"), Value: make([]byte, 1<<20)}
 			_, err := cluster.Leader().Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}})

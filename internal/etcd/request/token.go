@@ -18,7 +18,7 @@ import (
 //
 // If the user has a password, etcd's client requests a token before it opens a stream, and after
 // etcd has refused the token of a request. It adds the token to each request, and etcd ignores any
-// other. So a Conn cannot use a token of its own. Instead, the interceptor ShareToken answers the
+// other. So a Conn cannot use a token of its own. Instead, the interceptor ShareAuthToken answers the
 // requests for a token. They get the same one until etcd refuses that. The token is
 //
 //   - requested: one request for it is under way
@@ -26,21 +26,21 @@ import (
 //   - used: etcd's client has it
 //   - refused: etcd's client requests another one
 //
-// The file own.go is for an etcd client without ShareToken.
+// The file own.go is for an etcd client without ShareAuthToken.
 type tokens struct {
 	conn    *Conn
 	running syncutil.Group
 	life    context.Context // of the requests for a token
 	end     context.CancelFunc
 
-	intercepted atomic.Bool // the etcd client has ShareToken
+	intercepted atomic.Bool // the etcd client has ShareAuthToken
 	shared      login[*pb.AuthenticateResponse]
 
 	// used is the token of etcd's client. It is nil if that may have none: version 3.5 forgets a
 	// refused token, and gets the next one only if its request is not given up.
 	used atomic.Pointer[token]
 
-	own ownLogins // of an etcd client without ShareToken
+	own ownLogins // of an etcd client without ShareAuthToken
 
 	checking atomic.Bool // check runs
 }
@@ -49,12 +49,12 @@ type token = result[*pb.AuthenticateResponse]
 
 type tokensKey struct{}
 
-// mark marks the requests of a Conn for ShareToken.
+// mark marks the requests of a Conn for ShareAuthToken.
 func (t *tokens) mark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, tokensKey{}, t)
 }
 
-// unmark hides a request from ShareToken.
+// unmark hides a request from ShareAuthToken.
 func unmark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, tokensKey{}, (*tokens)(nil))
 }
@@ -70,9 +70,9 @@ func ExpectDenial(ctx context.Context) context.Context {
 // IsMarked reports whether this package already retries a request.
 func IsMarked(ctx context.Context) bool { return ctx.Value(tokensKey{}) != nil }
 
-// ShareToken is an interceptor that must come after the interceptor of etcd's client. It changes
+// ShareAuthToken is an interceptor that must come after the interceptor of etcd's client. It changes
 // only requests of a Conn.
-func ShareToken(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	t, _ := ctx.Value(tokensKey{}).(*tokens)
 	if t == nil {
 		return invoke(ctx, method, req, reply, cc, opts...)
@@ -91,7 +91,7 @@ func ShareToken(ctx context.Context, method string, req, reply any, cc *grpc.Cli
 		return err
 	}
 	err = t.explain(used, err)
-	if TokenRefused(rpctypes.Error(err)) && used != nil && used == t.shared.known() {
+	if AuthTokenRejected(rpctypes.Error(err)) && used != nil && used == t.shared.known() {
 		// Etcd's client now repeats the request with the same token. Each pause doubles the age of the
 		// token, so only a few requests follow before the client gets another one.
 		age := time.Since(used.got)
@@ -107,7 +107,7 @@ func (t *tokens) share(ctx context.Context, out *pb.AuthenticateResponse, reques
 	token, err := t.shared.get(ctx, request)
 	if err != nil {
 		t.used.Store(nil)
-		if TokenRefused(rpctypes.Error(err)) {
+		if AuthTokenRejected(rpctypes.Error(err)) {
 			return nil
 		}
 		return err
@@ -125,7 +125,7 @@ var errNoToken = rpctypes.ErrGRPCUserEmpty
 // explain returns the error of a request that was sent when etcd's client had the token used.
 func (t *tokens) explain(used *token, err error) error {
 	switch refusal := rpctypes.Error(err); {
-	case TokenRefused(refusal):
+	case AuthTokenRejected(refusal):
 		t.refused(used)
 	case t.conn.Etcd.Username != "" && errors.Is(refusal, rpctypes.ErrPermissionDenied) && (used == nil || used != t.used.Load()):
 		err = errNoToken
@@ -142,9 +142,9 @@ func (t *tokens) gotSince(start time.Time) bool {
 	return token != nil && token.got.After(start) || t.own.since(start)
 }
 
-// TokenRefused reports whether etcd has refused a request because of its token, and may accept it
+// AuthTokenRejected reports whether etcd has refused a request because of its token, and may accept it
 // with another one.
-func TokenRefused(err error) bool {
+func AuthTokenRejected(err error) bool {
 	return errors.Is(err, rpctypes.ErrInvalidAuthToken) || errors.Is(err, rpctypes.ErrAuthOldRevision) || errors.Is(err, rpctypes.ErrUserEmpty)
 }
 

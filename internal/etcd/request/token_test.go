@@ -49,9 +49,9 @@ func (s *tokenServer) token(ctx context.Context) (string, error) {
 		return s.err
 	}
 	twice := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
-		return ShareToken(ctx, method, req, reply, cc, inner, opts...) // a program may add the options of locker.Config to those of NewFromConfig
+		return ShareAuthToken(ctx, method, req, reply, cc, inner, opts...) // a program may add the options of locker.Config to those of NewFromConfig
 	}
-	err := ShareToken(s.conn.tokens.mark(ctx), "Authenticate", &pb.AuthenticateRequest{}, resp, nil, twice)
+	err := ShareAuthToken(s.conn.tokens.mark(ctx), "Authenticate", &pb.AuthenticateRequest{}, resp, nil, twice)
 	return resp.Token, err
 }
 
@@ -59,7 +59,7 @@ func (s *tokenServer) token(ctx context.Context) (string, error) {
 func (s *tokenServer) refuse(ctx context.Context) { s.refuseAfter(ctx, 0) }
 
 func (s *tokenServer) refuseAfter(ctx context.Context, d time.Duration) {
-	ShareToken(s.conn.tokens.mark(ctx), "Range", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
+	ShareAuthToken(s.conn.tokens.mark(ctx), "Range", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		time.Sleep(d)
 		return rpctypes.ErrGRPCInvalidAuthToken
 	})
@@ -67,13 +67,13 @@ func (s *tokenServer) refuseAfter(ctx context.Context, d time.Duration) {
 
 // deny is a request whose user has no right. meanwhile is called before etcd answers.
 func (s *tokenServer) deny(ctx context.Context, meanwhile func()) error {
-	return rpctypes.Error(ShareToken(s.conn.tokens.mark(ctx), "Txn", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
+	return rpctypes.Error(ShareAuthToken(s.conn.tokens.mark(ctx), "Txn", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		meanwhile()
 		return rpctypes.ErrGRPCPermissionDenied
 	}))
 }
 
-func TestShareToken_OneRequestForAll(t *testing.T) {
+func TestShareAuthToken_OneRequestForAll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		impatient, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
@@ -94,7 +94,7 @@ func TestShareToken_OneRequestForAll(t *testing.T) {
 	})
 }
 
-func TestShareToken_AnotherTokenAfterARefusal(t *testing.T) {
+func TestShareAuthToken_AnotherTokenAfterARefusal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		for _, want := range []string{"token 1", "token 2", "token 3"} {
@@ -115,7 +115,7 @@ func TestShareToken_AnotherTokenAfterARefusal(t *testing.T) {
 
 // A client has a password, and a certificate whose user has no rights. A refusal that it gets
 // without a token makes etcd's client request one.
-func TestShareToken_UserOfTheCertificate(t *testing.T) {
+func TestShareAuthToken_UserOfTheCertificate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		require.ErrorIs(t, s.deny(t.Context(), func() {}), rpctypes.ErrPermissionDenied, "the client has no password")
@@ -133,11 +133,11 @@ func TestShareToken_UserOfTheCertificate(t *testing.T) {
 
 // Etcd restarts just after a login, and all members refuse the new token. The client sends a
 // request only a few times before it logs in again.
-func TestShareToken_YoungTokenIsRefused(t *testing.T) {
+func TestShareAuthToken_YoungTokenIsRefused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		var requests atomic.Int64
-		conn := newUserConn(t, network, ShareToken,
+		conn := newUserConn(t, network, ShareAuthToken,
 			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 				if _, ok := req.(*pb.TxnRequest); ok {
 					requests.Add(1)
@@ -158,7 +158,7 @@ func TestShareToken_YoungTokenIsRefused(t *testing.T) {
 
 // Etcd 3.4.13 refuses even a login because of the last token. The answer without a token makes
 // etcd's client forget that one, and the next login succeeds.
-func TestShareToken_RefusedLogin(t *testing.T) {
+func TestShareAuthToken_RefusedLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		s.err = rpctypes.ErrGRPCInvalidAuthToken
@@ -173,7 +173,7 @@ func TestShareToken_RefusedLogin(t *testing.T) {
 }
 
 // A request is refused late. Its token was replaced meanwhile, and the new one stays.
-func TestShareToken_LateRefusal(t *testing.T) {
+func TestShareAuthToken_LateRefusal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		_, err := s.token(t.Context())
@@ -194,7 +194,7 @@ func TestShareToken_LateRefusal(t *testing.T) {
 
 // The member that got the request for a token is silent. gRPC chooses it again for one of the two
 // requests that follow, and the other one is answered.
-func TestShareToken_SilentMember(t *testing.T) {
+func TestShareAuthToken_SilentMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		s.conn.Members = func() int { return 3 }
@@ -208,7 +208,7 @@ func TestShareToken_SilentMember(t *testing.T) {
 
 // While logins get no response, the client sends them at growing intervals, but at least once a
 // minute. It hedges early enough to save a lease with a short TTL.
-func TestShareToken_Backoff(t *testing.T) {
+func TestShareAuthToken_Backoff(t *testing.T) {
 	for ttl, want := range map[time.Duration][]float64{
 		5 * time.Second:  {0, 1.25, 1.25, 3.75, 3.75, 8.75, 28.75, 88.75, 148.75},
 		15 * time.Second: {0, 3, 3, 15, 63, 123, 183, 243, 243, 300, 303, 303},
@@ -233,11 +233,11 @@ func TestShareToken_Backoff(t *testing.T) {
 }
 
 // Logins and grants take seconds, but reads are fast. Expired tokens still cost only one login.
-func TestShareToken_SlowWrites(t *testing.T) {
+func TestShareAuthToken_SlowWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = 2 * time.Second
-		conn := newUserConn(t, network, ShareToken,
+		conn := newUserConn(t, network, ShareAuthToken,
 			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 				if _, ok := req.(*pb.LeaseGrantRequest); ok {
 					time.Sleep(2500 * ms)
@@ -255,7 +255,7 @@ func TestShareToken_SlowWrites(t *testing.T) {
 }
 
 // A second request would only cost the member more time.
-func TestShareToken_OneSlowMember(t *testing.T) {
+func TestShareAuthToken_OneSlowMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		s.conn.Members = func() int { return 1 }
@@ -271,7 +271,7 @@ func TestShareToken_OneSlowMember(t *testing.T) {
 	})
 }
 
-func TestShareToken_GrowingPausesIfThePasswordIsWrong(t *testing.T) {
+func TestShareAuthToken_GrowingPausesIfThePasswordIsWrong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		s.err = rpctypes.ErrGRPCAuthFailed
@@ -289,7 +289,7 @@ func TestShareToken_GrowingPausesIfThePasswordIsWrong(t *testing.T) {
 
 // While authentication is off, etcd's client requests a token for each stream. That must not delay
 // the first token after an operator has turned authentication on.
-func TestShareToken_AuthenticationIsTurnedOn(t *testing.T) {
+func TestShareAuthToken_AuthenticationIsTurnedOn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newTokenServer(t)
 		s.err = rpctypes.ErrGRPCAuthNotEnabled
@@ -304,10 +304,10 @@ func TestShareToken_AuthenticationIsTurnedOn(t *testing.T) {
 }
 
 // A program may check the password of a user by a request of its own. No earlier answer may count.
-func TestShareToken_LeavesOtherRequestsAlone(t *testing.T) {
+func TestShareAuthToken_LeavesOtherRequestsAlone(t *testing.T) {
 	calls := 0
 	for range 2 {
-		require.NoError(t, ShareToken(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil,
+		require.NoError(t, ShareAuthToken(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil,
 			func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 				calls++
 				return nil
@@ -316,7 +316,7 @@ func TestShareToken_LeavesOtherRequestsAlone(t *testing.T) {
 	require.Equal(t, 2, calls)
 }
 
-// Etcd has refused the token of an etcd client without ShareToken, and is silent. Each request
+// Etcd has refused the token of an etcd client without ShareAuthToken, and is silent. Each request
 // waits for the login until its own limit.
 func TestLogin_SilentEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -334,7 +334,7 @@ func TestLogin_SilentEtcd(t *testing.T) {
 	})
 }
 
-// An etcd client without ShareToken logs in once after etcd has refused its token, however many
+// An etcd client without ShareAuthToken logs in once after etcd has refused its token, however many
 // requests need another one.
 func TestLogin_OnceForAllRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -359,7 +359,7 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 	})
 }
 
-// Etcd has refused the token of an etcd client without ShareToken. It is busy with logins, so the
+// Etcd has refused the token of an etcd client without ShareAuthToken. It is busy with logins, so the
 // next one takes five seconds. Each attempt of the request requests a token of its own.
 func TestLogin_SlowAfterARefusal(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -395,7 +395,7 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 
 // Requests wait for a login. That must not postpone later hedged requests.
 func TestLogin_DoesNotCountAsLatency(t *testing.T) {
-	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareToken": {ShareToken}, "another configuration": nil} {
+	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cluster, network := newSecuredNetwork(t, 3)
@@ -441,7 +441,7 @@ func TestCertificateOfAnotherUser(t *testing.T) {
 	}
 	etcd, err := clientv3.New(clientv3.Config{
 		Endpoints: []string{listener.Addr().String()}, Username: "root", Password: password, DialTimeout: time.Minute,
-		DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(ShareToken, server)}, Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
+		DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(ShareAuthToken, server)}, Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
 	})
 	require.NoError(t, err)
 	defer etcd.Close()

@@ -19,7 +19,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/keys"
-	"github.com/PumpkinSeed/locker/internal/several"
+	"github.com/PumpkinSeed/locker/internal/multilock"
 )
 
 // take connects to etcd and takes all locks. On an error nothing is held. An outage of etcd during
@@ -36,7 +36,7 @@ func take(ctx context.Context, settings *connect.Settings, o Options) (*held, er
 	for again := false; ; again = true {
 		h, connected, err := takeAll(waiting, settings, o, &say)
 		patient = patient || connected && !o.try
-		if err == nil || !patient || waiting.Err() != nil || !heals(err) {
+		if err == nil || !patient || waiting.Err() != nil || !transient(err) {
 			return h, err
 		}
 		if !again && !say.silent {
@@ -51,8 +51,8 @@ func take(ctx context.Context, settings *connect.Settings, o Options) (*held, er
 	}
 }
 
-// heals reports whether the locks may be there for another attempt after an error.
-func heals(err error) bool {
+// transient reports whether the locks may be there for another attempt after an error.
+func transient(err error) bool {
 	if f := (exit.Failure{}); errors.As(err, &f) { // its status means nothing: -busy-status can choose any
 		return f.Transient
 	}
@@ -81,7 +81,7 @@ func takeAll(waiting context.Context, settings *connect.Settings, o Options, say
 	}
 	h = &held{Conn: c, tokens: make([]int64, len(o.names)), lost: context.Background()}
 	t := taking{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
-	if _, err = several.Acquire(len(t.names), &t); err == nil {
+	if _, err = multilock.Acquire(len(t.names), &t); err == nil {
 		t.keep(len(t.names))
 		err = context.Cause(t.lost) // of a lock that was lost while the run took the others
 	}
@@ -97,7 +97,7 @@ func takeAll(waiting context.Context, settings *connect.Settings, o Options, say
 	return h, true, nil
 }
 
-// taking acquires the locks of one run, for several.Acquire.
+// taking acquires the locks of one run, for multilock.Acquire.
 type taking struct {
 	*held
 	ctx   context.Context // of the wait

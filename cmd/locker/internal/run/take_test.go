@@ -56,11 +56,11 @@ func TestTaking_Detached(t *testing.T) {
 }
 
 // A run that cannot get its lock must not retry just because -busy-status looks like an outage.
-func TestHeals(t *testing.T) {
+func TestTransient(t *testing.T) {
 	for status := range 256 {
-		require.False(t, heals((&Options{busy: status}).denied("held by the caller")), status)
+		require.False(t, transient((&Options{busy: status}).denied("held by the caller")), status)
 	}
-	require.True(t, heals(new(connect.Settings).Explain(locker.ErrNoAnswer)))
-	require.True(t, heals(locker.ErrLost))
-	require.False(t, heals(locker.ErrInvalidName))
+	require.True(t, transient(new(connect.Settings).Explain(locker.ErrNoAnswer)))
+	require.True(t, transient(locker.ErrLost))
+	require.False(t, transient(locker.ErrInvalidName))
 }

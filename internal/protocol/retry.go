@@ -20,25 +20,25 @@ const (
 	maxRetry = 5 * time.Second
 )
 
-// An Endurance decides whether a call that lasts, such as Lead, goes on after an error. Errors that
+// A Retrier decides whether a call that lasts, such as Lead, goes on after an error. Errors that
 // heal by themselves never end the call. A refusal ends it at once if etcd has not accepted any of
 // its requests before. Otherwise the call ends when etcd has refused its requests for maxRefused.
-type Endurance struct {
+type Retrier struct {
 	client *Client
 	key    string    // of the lock, for the log
 	begun  bool      // etcd has accepted a request of the call
 	since  time.Time // when etcd began to refuse the requests; zero if it accepts them
 }
 
-// Endure returns the Endurance of a new call.
-func (c *Client) Endure(key string) *Endurance { return &Endurance{client: c, key: key} }
+// NewRetrier returns the Retrier of a new call.
+func (c *Client) NewRetrier(key string) *Retrier { return &Retrier{client: c, key: key} }
 
 // Accepted notes that etcd accepts the requests of the call.
-func (e *Endurance) Accepted() { e.begun, e.since = true, time.Time{} }
+func (e *Retrier) Accepted() { e.begun, e.since = true, time.Time{} }
 
-// Outlives reports whether the call goes on after an error, and how long it must pause before the
+// Backoff reports whether the call goes on after an error, and how long it must pause before the
 // next attempt.
-func (e *Endurance) Outlives(err error) (pause time.Duration, ok bool) {
+func (e *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	if errors.As(err, new(interrupted)) {
 		e.Accepted()
 	}

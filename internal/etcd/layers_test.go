@@ -14,7 +14,7 @@ import (
 const module = "github.com/PumpkinSeed/locker"
 
 // The packages of the locks use package etcd, and none of those below it.
-func TestTheLocksUseOnlyTheDoor(t *testing.T) {
+func TestLockPackagesUseOnlyTheFacade(t *testing.T) {
 	for _, folder := range []string{"../..", "../keys", "../holds", "../queue", "../protocol"} {
 		for _, path := range imports(t, folder) {
 			require.False(t, strings.HasPrefix(path, module+"/internal/etcd/"), "%s imports %s", folder, path)
@@ -23,7 +23,7 @@ func TestTheLocksUseOnlyTheDoor(t *testing.T) {
 }
 
 // The client of etcd knows no locks.
-func TestNoLocksBehindTheDoor(t *testing.T) {
+func TestNoLocksBehindTheFacade(t *testing.T) {
 	folders, err := filepath.Glob("*/")
 	require.NoError(t, err)
 	for _, folder := range append(folders, ".") {

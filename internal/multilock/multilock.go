@@ -1,7 +1,7 @@
-// Package several acquires several locks so that two clients cannot block each other for ever. All
+// Package multilock acquires several locks so that two clients cannot block each other for ever. All
 // clients acquire their locks in the same order, and none waits for a lock while it holds a later
 // one.
-package several
+package multilock
 
 import (
 	"slices"
