@@ -47,7 +47,7 @@ func (e *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 		return 0, false
 	case errors.Is(err, holds.ErrLost), errors.Is(err, rpctypes.ErrNoSpace), // an operator can give etcd space
 		errors.Is(err, etcd.ErrTwoClusters) && e.begun, // a TTL after a restore, the client goes on
-		errors.As(err, new(Passing)),
+		etcd.IsRotating(err),
 		etcd.Classify(err).Transient:
 		return etcd.MaxBackoff, true
 	case !e.begun:
@@ -64,10 +64,3 @@ func (e *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 type interrupted struct{ error }
 
 func (i interrupted) Unwrap() error { return i.error }
-
-// Passing is a refusal that ends without a restart of the program, such as that of a password which
-// the program is about to replace.
-type Passing struct{ Refusal error }
-
-func (p Passing) Error() string { return p.Refusal.Error() }
-func (p Passing) Unwrap() error { return p.Refusal }
