@@ -45,17 +45,17 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	g := c.names.Ended(h)
 	calling, leave := context.WithCancel(c.open)
 	defer leave()
-	type outcome struct {
+	type move struct {
 		token int64
 		err   error
 	}
 	// The channel is unbuffered so that the task knows whether the caller has received the token.
 	// The requests run in a task so that Close waits for the cleanup.
-	outcomes := make(chan outcome)
+	moves := make(chan move)
 	started := c.tasks.Go(func() {
 		lease, token, err := c.moveToNewLease(calling, g, ttl)
 		select {
-		case outcomes <- outcome{token, err}:
+		case moves <- move{token, err}:
 			if err == nil {
 				g.YieldTo(holds.HeldBy(g.Value))
 				return
@@ -69,8 +69,8 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	}
 	for canceled := ctx.Done(); ; canceled = nil {
 		select {
-		case o := <-outcomes:
-			return o.token, o.err
+		case m := <-moves:
+			return m.token, m.err
 		case <-calling.Done():
 			return 0, context.Cause(calling)
 		case <-canceled:
