@@ -1,0 +1,47 @@
+package protocol
+
+import (
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/holds"
+	"github.com/PumpkinSeed/locker/internal/queue"
+)
+
+// oneLock is the [goal] for a plain lock.
+type oneLock struct {
+	*Client
+	name string
+}
+
+func (l oneLock) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e *queue.Entry) result {
+	if e != nil || l.names.Status(l.name).Obstacle.Taken { // probably contended, and joining the queue acquires a free lock anyway
+		return result{outcome: blocked}
+	}
+	res := l.acquire(limit, r, want.Value, true)
+	res.obstacle.Taken = true // by a holder, or by a waiter that is about to become one
+	return res
+}
+
+// newEntry asks for a lease in this lock's own group, because the holder's handoff puts the key
+// under that lease.
+func (l oneLock) newEntry(limit etcd.Limit, want holds.Want) (*etcd.Lease, string, error) {
+	lease, err := l.etcd.LeaseFor(limit, l.name, false)
+	return lease, want.Value, err
+}
+
+func (l oneLock) locks() queue.Mirror { return queue.NewMirror(l.name, false) }
+
+// entered does nothing, because [queue.Entry.Step] notices an earlier handoff by itself.
+func (l oneLock) entered(*queue.Entry) {}
+
+func (l oneLock) pick(e *queue.Entry, _ holds.Want) (*mvccpb.KeyValue, bool) {
+	return e.Locks.Get(l.name), true
+}
+
+func (l oneLock) execute(e *queue.Entry, r holds.Reservation, step queue.Step, lock *mvccpb.KeyValue, value string) (result, time.Duration) {
+	token, pause, err := e.Execute(l.open, step, lock, value)
+	return resultOf(holds.Grant{Reservation: r, Lease: e.Lease}, token, err), pause
+}
