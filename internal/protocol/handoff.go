@@ -28,9 +28,9 @@ type release struct {
 	limit  etcd.Limit
 	grant  holds.Grant
 
-	heir   holds.Want         // what the first goroutine of this client wants that waits for the lock; zero if there is none
-	first  *mvccpb.KeyValue   // the first entry in the queue, as far as is known; nil if the queue seems to be empty
-	behind []*mvccpb.KeyValue // the entries behind it, for a slot: see slots_release.go
+	localWaiter holds.Want         // what the first goroutine of this client wants that waits for the lock; zero if there is none
+	first       *mvccpb.KeyValue   // the first entry in the queue, as far as is known; nil if the queue seems to be empty
+	behind      []*mvccpb.KeyValue // the entries behind it, for a slot: see slots_release.go
 
 	token    int64 // ModRevision of the key as this client wrote it last
 	deletes  bool  // delete the key, even if clients wait
@@ -73,7 +73,7 @@ func (r *release) noteQueue(resp *pb.ResponseOp) {
 
 // send sends transactions until the lock is released. If the heir has inherited it, send returns
 // the new token.
-func (r *release) send() (inherited int64, err error) {
+func (r *release) send() (newToken int64, err error) {
 	for {
 		r.removeAbandoned()
 		res := r.commit()
@@ -90,7 +90,7 @@ func (r *release) send() (inherited int64, err error) {
 			if r.first == nil && errors.Is(res.Err, rpctypes.ErrPermissionDenied) {
 				r.client.jobs.denyQueue(r.grant.Name)
 			}
-		case res.Value.Succeeded && r.inherits():
+		case res.Value.Succeeded && r.passesLocally():
 			return res.Value.Header.Revision, r.loss
 		case res.Value.Succeeded:
 			return 0, r.loss
@@ -110,13 +110,15 @@ func (r *release) commit() etcd.Result {
 	case r.ofSlot():
 		return r.commitSlot()
 	case r.first == nil:
-		return r.client.etcd.Commit(r.limit, r.inheritance())
+		return r.client.etcd.Commit(r.limit, r.passOrDelete())
 	}
-	return r.client.etcd.Commit(r.limit, r.handOver(r.first, string(r.first.Value)))
+	return r.client.etcd.Commit(r.limit, r.handoff(r.first, string(r.first.Value)))
 }
 
 // inherits reports whether the next transaction leaves the lock to the heir.
-func (r *release) inherits() bool { return !r.deletes && r.first == nil && r.heir.Value != "" }
+func (r *release) passesLocally() bool {
+	return !r.deletes && r.first == nil && r.localWaiter.Value != ""
+}
 
 // removeAbandoned deletes the first entry in the queue if no client waits with it.
 func (r *release) removeAbandoned() {
@@ -153,17 +155,17 @@ func (r *release) deletion() *pb.TxnRequest { return r.ifOurs(nil, keys.Delete(r
 
 // inheritance returns the transaction that leaves the lock to the heir, or deletes the key if there
 // is none. The queue must be empty.
-func (r *release) inheritance() *pb.TxnRequest {
+func (r *release) passOrDelete() *pb.TxnRequest {
 	op := keys.Delete(r.grant.Name)
-	if r.heir.Value != "" {
-		op = keys.Put(r.grant.Name, r.heir.Value, int64(r.grant.Lease.ID))
+	if r.localWaiter.Value != "" {
+		op = keys.Put(r.grant.Name, r.localWaiter.Value, int64(r.grant.Lease.ID))
 	}
 	return r.ifOurs(keys.QueueEmpty(keys.QueueOf(r.grant.Name)), op)
 }
 
 // handOver returns the transaction that hands the lock over to a client in the queue. It deletes
 // the client's entry, and puts the key with this value under its lease.
-func (r *release) handOver(entry *mvccpb.KeyValue, value string) *pb.TxnRequest {
+func (r *release) handoff(entry *mvccpb.KeyValue, value string) *pb.TxnRequest {
 	return r.ifOurs(keys.Unchanged(string(entry.Key), entry.ModRevision), keys.Handoff(r.grant.Name, value, entry)...)
 }
 

@@ -1,6 +1,7 @@
 package protocol
 
 import (
+	"context"
 	"errors"
 	"time"
 
@@ -8,12 +9,13 @@ import (
 
 	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/holds"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 const (
 	// maxRefused is how long a call that lasts outlives refusals. A proxy refuses requests while it
 	// loads its routes, and a role may be missing while an operator replaces it.
-	maxRefused = time.Minute
+	maxRejected = time.Minute
 
 	// maxRetry is the longest pause between two attempts while etcd refuses them. An attempt may
 	// cost etcd a new token.
@@ -34,30 +36,45 @@ type Retrier struct {
 func (c *Client) NewRetrier(key string) *Retrier { return &Retrier{client: c, key: key} }
 
 // Accepted notes that etcd accepts the requests of the call.
-func (e *Retrier) Accepted() { e.begun, e.since = true, time.Time{} }
+func (r *Retrier) Accepted() { r.begun, r.since = true, time.Time{} }
 
 // Backoff reports whether the call goes on after an error, and how long it must pause before the
 // next attempt.
-func (e *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
+func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	if errors.As(err, new(interrupted)) {
-		e.Accepted()
+		r.Accepted()
 	}
 	switch {
 	case errors.Is(err, holds.ErrClosed), errors.Is(err, etcd.ErrConnClosed):
 		return 0, false
 	case errors.Is(err, holds.ErrLost), errors.Is(err, rpctypes.ErrNoSpace), // an operator can give etcd space
-		errors.Is(err, etcd.ErrTwoClusters) && e.begun, // a TTL after a restore, the client goes on
+		errors.Is(err, etcd.ErrTwoClusters) && r.begun, // a TTL after a restore, the client goes on
 		etcd.IsRotating(err),
 		etcd.Classify(err).Transient:
 		return etcd.MaxBackoff, true
-	case !e.begun:
+	case !r.begun:
 		return 0, false
-	case e.since.IsZero():
-		e.since = time.Now()
-		e.client.log.Warn("locker: etcd rejected a long-running call; retrying", "key", e.key, "ends_in", maxRefused, "cause", err)
+	case r.since.IsZero():
+		r.since = time.Now()
+		r.client.log.Warn("locker: etcd rejected a long-running call; retrying", "key", r.key, "ends_in", maxRejected, "cause", err)
 	}
-	refused := time.Since(e.since)
-	return min(max(refused, etcd.MaxBackoff), maxRetry), refused < maxRefused
+	rejected := time.Since(r.since)
+	return min(max(rejected, etcd.MaxBackoff), maxRetry), rejected < maxRejected
+}
+
+// repeat calls attempt until ctx ends, or until an error ends the Retrier.
+func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
+	for {
+		err := attempt()
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		pause, retry := r.Backoff(err)
+		if !retry {
+			return err
+		}
+		syncutil.Sleep(ctx, pause)
+	}
 }
 
 // interrupted is a refusal after etcd had accepted an earlier request of the same wait.
