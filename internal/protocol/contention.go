@@ -14,7 +14,7 @@ import (
 )
 
 // Contended returns a channel that is closed once another caller is waiting for h's lock. The first
-// call starts a watch, which lasts until there is a waiter or the hold ends.
+// call starts a watch, which lasts until there is a waiter or h ends.
 func (c *Client) Contended(h *holds.Hold) <-chan struct{} {
 	return c.names.Contended(h, func(outer context.Context) bool {
 		ctx, found := context.WithCancel(outer)

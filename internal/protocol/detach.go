@@ -28,12 +28,12 @@ var (
 	errAttached   = fmt.Errorf("%w: it is not detached, so only its holder can renew or release it", holds.ErrLost)
 )
 
-// Detach ends the hold of a plain lock, moves its key to a new lease, and returns the new token. If
-// it fails, the lock is released in the background.
+// Detach moves a plain lock's key to a new lease, and returns the new token. If it fails, the lock
+// is released in the background.
 //
-// The hold ends before any request is sent, because from then on the client's own lease no longer
-// says how long the lock lasts. That cancels the contexts derived from the hold, so Detach ignores
-// a cancellation with the cause ErrDetached.
+// Detach ends h before it sends any request, because from then on the client's own lease no longer
+// determines how long the lock lasts. That cancels the contexts derived from h, so Detach ignores a
+// cancellation whose cause is ErrDetached.
 func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (token int64, err error) {
 	if ctx.Err() != nil && !CanceledByDetach(ctx) && h.Held() {
 		c.UnlockLater(h)
@@ -64,7 +64,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 		}
 		c.undoDetach(g, lease)
 	})
-	if !started { // the client is closing, and the lock goes with its lease
+	if !started { // the client is closing, and will revoke the lease
 		g.Yield()
 	}
 	for canceled := ctx.Done(); ; canceled = nil {

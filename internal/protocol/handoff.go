@@ -14,34 +14,37 @@ import (
 	"github.com/PumpkinSeed/locker/internal/queue"
 )
 
-// maxTries is how often a release tries to hand a lock over to the first client in the queue. If
-// that changes faster than transactions arrive, the release deletes the key, and the first client
-// acquires the lock by a transaction of its own.
+// maxTries is how many times a release tries to hand the lock to the first waiter. If the queue
+// keeps changing, the release deletes the key instead, and the first waiter acquires the lock with
+// its own transaction.
 const maxTries = 3
 
-// A release changes the key of a lock so that this client does not hold the lock any more. It hands
-// the lock over to the first client in the queue. If the queue is empty, it puts the key again for
-// a goroutine of this client, or deletes it. All this depends on one comparison: the key must be as
-// this client wrote it.
+// A release is the state of one attempt to give up a lock in etcd. In order of preference, it:
+//
+//   - hands the lock to the first client in the queue,
+//   - rewrites the key for a goroutine that is waiting in this client, or
+//   - deletes the key.
+//
+// Every transaction is conditional on the key still being as this client wrote it.
 type release struct {
 	client *Client
 	limit  etcd.Limit
 	grant  holds.Grant
 
-	localWaiter holds.Want         // what the first goroutine of this client wants that waits for the lock; zero if there is none
-	first       *mvccpb.KeyValue   // the first entry in the queue, as far as is known; nil if the queue seems to be empty
-	behind      []*mvccpb.KeyValue // the entries behind it, for a slot: see slots_release.go
+	localWaiter holds.Want         // the first goroutine waiting in this client; zero if there is none
+	first       *mvccpb.KeyValue   // the first queue entry, as far as is known; nil if the queue seems empty
+	behind      []*mvccpb.KeyValue // the entries behind first; only for a slot
 
-	token    int64 // ModRevision of the key as this client wrote it last
-	deletes  bool  // delete the key, even if clients wait
+	token    int64 // the key's ModRevision when this client last wrote it
+	deletes  bool  // delete the key even if there are waiters
 	tries    int   // transactions that failed because the queue had changed
-	repeated bool  // what is found in etcd may be the effect of an earlier attempt
-	loss     error // why the client did not hold the lock any more; nil if it did
+	repeated bool  // an unacknowledged attempt may have been applied
+	loss     error // why the lock turned out not to be held; nil if it was
 }
 
-// guessQueue sets the first entry to what the watches of this client have reported. If they have
-// not, but the client has waited for the lock, other clients probably wait, too. Then guessQueue
-// reads the queue, because a read costs etcd less than a commit in vain.
+// guessQueue sets r.first from what the client's watches have reported. If they don't know, but the
+// client had to wait for the lock, others are probably waiting too. In that case it reads the
+// queue, because a read costs etcd less than a failed transaction.
 func (r *release) guessQueue(e *queue.Entry) {
 	switch first, likely := e.Successor(); {
 	case likely:
@@ -63,7 +66,7 @@ func (r *release) readQueue() *pb.RequestOp {
 	return read
 }
 
-// noteQueue stores the answer to readQueue.
+// noteQueue records the response to readQueue.
 func (r *release) noteQueue(resp *pb.ResponseOp) {
 	r.first, r.behind = nil, nil
 	if kvs := resp.GetResponseRange().GetKvs(); len(kvs) > 0 {
@@ -71,8 +74,8 @@ func (r *release) noteQueue(resp *pb.ResponseOp) {
 	}
 }
 
-// send sends transactions until the lock is released. If the heir has inherited it, send returns
-// the new token.
+// send commits transactions until the lock is released. If the lock passed to the local waiter,
+// send returns its token.
 func (r *release) send() (newToken int64, err error) {
 	for {
 		r.removeAbandoned()
@@ -83,9 +86,8 @@ func (r *release) send() (newToken int64, err error) {
 			r.grant.Lease.NoteLeftover(r.grant.Name)
 			return 0, res.Err
 		case res.Err != nil:
-			// The user may have no right to the queue, a value may be too large, or etcd has no
-			// space for a put. A plain deletion avoids all these. Waiting clients notice it as
-			// well.
+			// The user may lack permission for the queue, a value may be too large, or etcd may be
+			// out of space. A plain delete avoids all of these, and waiters notice it too.
 			r.deletes = true
 			if r.first == nil && errors.Is(res.Err, rpctypes.ErrPermissionDenied) {
 				r.client.jobs.denyQueue(r.grant.Name)
@@ -102,7 +104,7 @@ func (r *release) send() (newToken int64, err error) {
 	}
 }
 
-// commit sends one transaction.
+// commit sends the transaction that suits what is known about the queue.
 func (r *release) commit() etcd.Result {
 	switch {
 	case r.deletes:
@@ -115,12 +117,12 @@ func (r *release) commit() etcd.Result {
 	return r.client.etcd.Commit(r.limit, r.handoff(r.first, string(r.first.Value)))
 }
 
-// inherits reports whether the next transaction leaves the lock to the heir.
+// passesLocally reports whether the next transaction gives the lock to the local waiter.
 func (r *release) passesLocally() bool {
 	return !r.deletes && r.first == nil && r.localWaiter.Value != ""
 }
 
-// removeAbandoned deletes the first entry in the queue if no client waits with it.
+// removeAbandoned deletes the first queue entry if it is abandoned.
 func (r *release) removeAbandoned() {
 	if first := r.first; !r.deletes && first != nil && r.client.abandoned(r.grant.Lease, keys.QueueOf(r.grant.Name), first) {
 		r.first, r.behind = nil, nil
@@ -128,14 +130,15 @@ func (r *release) removeAbandoned() {
 	}
 }
 
-// abandoned reports whether no client waits with an entry of a queue: an outsider has put the key,
-// or a late request of this client has. l is the lease of a lock that this client has or wants.
+// abandoned reports whether a queue entry belongs to no waiter, because an external writer created
+// it or it is one of this client's leftovers. l is the lease that this client is using for the
+// lock.
 func (c *Client) abandoned(l *etcd.Lease, name string, entry *mvccpb.KeyValue) bool {
 	return !keys.IsEntry(name, entry) || c.etcd.Owns(l, entry.Lease) && !c.names.Status(name).Awaits(entry.Lease, math.MaxInt64)
 }
 
-// ifOurs returns the transaction that carries out ops if the key is as this client wrote it, and if
-// a comparison is true, which may be nil. Otherwise it reads the key and the queue.
+// ifOurs returns a transaction that applies ops if the key is as this client wrote it and the
+// optional comparison also holds. If not, the transaction reads the key and the queue.
 func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest {
 	t := &pb.TxnRequest{
 		Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)),
@@ -144,17 +147,17 @@ func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest 
 	if also != nil {
 		t.Compare = append(t.Compare, also)
 	}
-	if !r.deletes { // the user may have no right to read the queue
+	if !r.deletes { // the user may lack permission for the queue
 		t.Failure = append(t.Failure, r.readQueue())
 	}
 	return t
 }
 
-// deletion returns the transaction that deletes the key, even if clients wait.
+// deletion returns a transaction that deletes the key even if there are waiters.
 func (r *release) deletion() *pb.TxnRequest { return r.ifOurs(nil, keys.Delete(r.grant.Name)) }
 
-// inheritance returns the transaction that leaves the lock to the heir, or deletes the key if there
-// is none. The queue must be empty.
+// passOrDelete returns the transaction for an empty queue. It gives the lock to the local waiter,
+// or deletes the key if there is none.
 func (r *release) passOrDelete() *pb.TxnRequest {
 	op := keys.Delete(r.grant.Name)
 	if r.localWaiter.Value != "" {
@@ -163,31 +166,31 @@ func (r *release) passOrDelete() *pb.TxnRequest {
 	return r.ifOurs(keys.QueueEmpty(keys.QueueOf(r.grant.Name)), op)
 }
 
-// handOver returns the transaction that hands the lock over to a client in the queue. It deletes
-// the client's entry, and puts the key with this value under its lease.
+// handoff returns a transaction that deletes a waiter's queue entry and puts the lock, with this
+// value, under the waiter's lease.
 func (r *release) handoff(entry *mvccpb.KeyValue, value string) *pb.TxnRequest {
 	return r.ifOurs(keys.Unchanged(string(entry.Key), entry.ModRevision), keys.Handoff(r.grant.Name, value, entry)...)
 }
 
-// reconsider compares the key that a transaction has read with the one that this client wrote. It
-// returns whether to try again.
+// reconsider works out why a transaction's comparison failed from kv, the key that it found, and
+// reports whether to try again.
 func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 	l := r.grant.Lease
 	ours := kv != nil && kv.Lease == int64(l.ID)
 	switch {
-	case ours && kv.ModRevision == r.token: // other clients have entered or left the queue
+	case ours && kv.ModRevision == r.token: // the queue has changed
 		r.tries++
 		r.deletes = r.deletes || r.tries >= maxTries
 		return true
-	case r.repeated && (ours || l.Alive()): // an earlier attempt has released the lock, or put the key for the heir
+	case r.repeated && (ours || l.Alive()): // an earlier attempt released the lock or passed it to the local waiter
 	case r.client.open.Err() != nil: // Close may have revoked the lease
 		r.loss = holds.ErrClosed
-	default: // an outsider has changed the key
+	default: // an external writer changed the key
 		r.loss = holds.ErrLost
 	}
-	if !ours || r.client.names.Status(keys.QueueOf(r.grant.Name)).Awaits(kv.Lease, kv.ModRevision) { // the lock was handed over, perhaps to this client
+	if !ours || r.client.names.Status(keys.QueueOf(r.grant.Name)).Awaits(kv.Lease, kv.ModRevision) { // the lock has moved on, perhaps to an entry of this client
 		return false
 	}
-	r.token = kv.ModRevision // the key must not stay, whichever request has put it
+	r.token = kv.ModRevision // whichever request wrote the key, it has to go
 	return true
 }

@@ -13,33 +13,31 @@ import (
 )
 
 const (
-	// maxRefused is how long a call that lasts outlives refusals. A proxy refuses requests while it
-	// loads its routes, and a role may be missing while an operator replaces it.
+	// maxRejected is how long a long-running call keeps retrying rejected requests. A proxy rejects
+	// requests while it loads its routes, and a role can be missing while an operator replaces it.
 	maxRejected = time.Minute
 
-	// maxRetry is the longest pause between two attempts while etcd refuses them. An attempt may
-	// cost etcd a new token.
+	// maxRetry caps the backoff between rejected attempts. Each attempt may cost etcd a login.
 	maxRetry = 5 * time.Second
 )
 
-// A Retrier decides whether a call that lasts, such as Lead, goes on after an error. Errors that
-// heal by themselves never end the call. A refusal ends it at once if etcd has not accepted any of
-// its requests before. Otherwise the call ends when etcd has refused its requests for maxRefused.
+// A Retrier decides whether a long-running call, such as Lead, continues after an error. Transient
+// errors never stop the call. A rejection stops it immediately if etcd has yet to accept any of its
+// requests, and after that only once the rejections have lasted for maxRejected.
 type Retrier struct {
 	client *Client
-	key    string    // of the lock, for the log
-	begun  bool      // etcd has accepted a request of the call
-	since  time.Time // when etcd began to refuse the requests; zero if it accepts them
+	key    string    // the lock's key, for logging
+	begun  bool      // etcd has accepted one of the call's requests
+	since  time.Time // when the current run of rejections began; zero if there is none
 }
 
-// NewRetrier returns the Retrier of a new call.
+// NewRetrier returns a Retrier for one call.
 func (c *Client) NewRetrier(key string) *Retrier { return &Retrier{client: c, key: key} }
 
-// Accepted notes that etcd accepts the requests of the call.
+// Accepted records that etcd has accepted one of the call's requests.
 func (r *Retrier) Accepted() { r.begun, r.since = true, time.Time{} }
 
-// Backoff reports whether the call goes on after an error, and how long it must pause before the
-// next attempt.
+// Backoff reports whether the call should be retried after err, and how long to pause first.
 func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	if errors.As(err, new(interrupted)) {
 		r.Accepted()
@@ -47,8 +45,8 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	switch {
 	case errors.Is(err, holds.ErrClosed), errors.Is(err, etcd.ErrConnClosed):
 		return 0, false
-	case errors.Is(err, holds.ErrLost), errors.Is(err, rpctypes.ErrNoSpace), // an operator can give etcd space
-		errors.Is(err, etcd.ErrTwoClusters) && r.begun, // a TTL after a restore, the client goes on
+	case errors.Is(err, holds.ErrLost), errors.Is(err, rpctypes.ErrNoSpace), // an operator can free up space
+		errors.Is(err, etcd.ErrTwoClusters) && r.begun, // clears one TTL after a restore
 		etcd.IsRotating(err),
 		etcd.Classify(err).Transient:
 		return etcd.MaxBackoff, true
@@ -62,7 +60,7 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	return min(max(rejected, etcd.MaxBackoff), maxRetry), rejected < maxRejected
 }
 
-// repeat calls attempt until ctx ends, or until an error ends the Retrier.
+// repeat calls attempt until ctx is done or the Retrier gives up.
 func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 	for {
 		err := attempt()
@@ -77,7 +75,8 @@ func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 	}
 }
 
-// interrupted is a refusal after etcd had accepted an earlier request of the same wait.
+// interrupted marks a rejection that came after etcd had accepted an earlier request of the same
+// wait.
 type interrupted struct{ error }
 
 func (i interrupted) Unwrap() error { return i.error }

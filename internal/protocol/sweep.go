@@ -30,7 +30,7 @@ type sweeper struct {
 	foreign  map[string]bool // the program's own keys
 }
 
-// run sweeps until the lease ends. A client that has never released anything sends no request.
+// run sweeps until the lease is lost. A client that has never released anything sends no requests.
 func (s *sweeper) run() {
 	ctx, cancel := s.client.during(s.lease.Context())
 	defer cancel()
@@ -63,7 +63,7 @@ func (s *sweeper) sweep(limit etcd.Limit) {
 	s.revision, s.foreign = revision, foreign
 }
 
-// isOurs reports whether the client has put a key. When in doubt, it reports false.
+// isOurs reports whether the client wrote a key. When in doubt, it reports false.
 func (s *sweeper) isOurs(limit etcd.Limit, key string) bool {
 	if name, _ := keys.LockOf(key); s.client.names.Knows(name) || s.client.names.Knows(keys.QueueOf(name)) {
 		return true
