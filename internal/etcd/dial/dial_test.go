@@ -17,13 +17,12 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Most tests check how a connection behaves as time passes. They sleep in a bubble of
-// testing/synctest, which takes no real time.
+// Most of these tests depend on timing, so they run in virtual time under testing/synctest.
 
 const ms = time.Millisecond
 
-// newConns returns n connections of one dialer, and their other ends. Those take everything that is
-// written to them.
+// newConns returns n connections that share a dialer, and their server ends, which discard
+// everything they receive.
 func newConns(t *testing.T, n int) (conns []*conn, servers []net.Conn) {
 	d := newDialer()
 	for range n {
@@ -46,7 +45,7 @@ func write(t *testing.T, c *conn) {
 	require.NoError(t, err)
 }
 
-// answer makes a connection deliver a byte.
+// answer sends a byte from the server and reads it on c.
 func answer(t *testing.T, c *conn, server net.Conn) {
 	t.Helper()
 	go server.Write([]byte("y"))
@@ -54,8 +53,8 @@ func answer(t *testing.T, c *conn, server net.Conn) {
 	require.NoError(t, err)
 }
 
-// writeUntilClosed writes to a connection that does not answer, and returns how long the dialer
-// keeps it open.
+// writeUntilClosed keeps writing to an unresponsive connection, and returns how long the dialer
+// took to close it.
 func writeUntilClosed(c *conn) time.Duration {
 	start := time.Now()
 	for {
@@ -87,7 +86,7 @@ func TestConn_IsClosedWhenSilent(t *testing.T) {
 	})
 }
 
-// The pauses are those between the hedged requests of package request.
+// The delays match the intervals at which package request hedges.
 func TestConn_IsClosedAfterOneHedgedRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, servers := newConns(t, 1)
@@ -108,14 +107,14 @@ func TestConn_StaysOpenAfterAPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, servers := newConns(t, 2)
 		idle, busy := conns[0], conns[1]
-		write(t, idle) // these two need no answer
+		write(t, idle) // two back-to-back writes don't start the read timeout
 		write(t, idle)
 		for range 20 {
 			time.Sleep(200 * ms)
 			write(t, busy)
 			answer(t, busy, servers[1])
 		}
-		write(t, idle) // is the first write that needs an answer
+		write(t, idle) // starts the read timeout
 		time.Sleep(minReadTimeout / 2)
 		write(t, busy)
 		answer(t, idle, servers[0])
@@ -219,7 +218,7 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 	require.Empty(t, d.conns)
 }
 
-// A busy process may read an answer seconds after its arrival.
+// A busy process may not read a response until seconds after it arrives.
 func TestConn_StaysOpenWithAnUnreadAnswer(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -238,7 +237,7 @@ func TestConn_StaysOpenWithAnUnreadAnswer(t *testing.T) {
 			require.NoError(t, err)
 			socket, err := raw.(*net.TCPConn).SyscallConn()
 			require.NoError(t, err)
-			require.NoError(t, socket.Read(func(uintptr) bool { return unread(raw) })) // blocks until the answer has arrived
+			require.NoError(t, socket.Read(func(uintptr) bool { return unread(raw) })) // waits for the response
 		}
 		c.dialer.mu.Lock()
 		c.probed = time.Now().Add(-minReadTimeout)
@@ -254,7 +253,8 @@ func TestConn_StaysOpenWithAnUnreadAnswer(t *testing.T) {
 	}
 }
 
-// A server may send the reason, and close the connection while the client still writes.
+// A server may send an error and close the connection while the client is still writing. The write
+// error must not hide the server's error.
 func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -284,7 +284,7 @@ func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
 	}
 }
 
-// After a restart, etcd may need seconds for the tokens of all clients.
+// After a restart, etcd may take seconds to log in all its clients.
 func TestConn_StaysOpenWhileATokenIsRequested(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, _ := newConns(t, 1)

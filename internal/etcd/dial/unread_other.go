@@ -4,5 +4,5 @@ package dial
 
 import "net"
 
-// unread always returns false, because this system has no portable way to inspect the buffers.
+// unread always returns false, because there is no portable way to peek at a socket on this system.
 func unread(net.Conn) bool { return false }

@@ -9,8 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// unread reports whether the kernel has received data for a connection that the process has not
-// read yet.
+// unread reports whether the kernel has buffered data for c that the process hasn't read yet.
 func unread(c net.Conn) (found bool) {
 	if socket, ok := c.(syscall.Conn); ok {
 		if raw, err := socket.SyscallConn(); err == nil {
