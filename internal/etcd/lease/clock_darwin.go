@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// sinceBoot reads a clock that runs while the machine is asleep. Unlike CLOCK_MONOTONIC, it does
-// not follow changes of the wall clock.
+// sinceBoot reads CLOCK_MONOTONIC_RAW, which keeps running while the machine is asleep. Unlike
+// CLOCK_MONOTONIC, it is unaffected by wall clock adjustments.
 func sinceBoot() time.Duration {
 	var ts unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_MONOTONIC_RAW, &ts) != nil {

@@ -11,14 +11,14 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// suspended is the total time, in nanoseconds, for which the machine of all tests was suspended.
+// suspended is the total simulated machine suspension, in nanoseconds. All tests share it.
 var suspended atomic.Int64
 
-// In a bubble of synctest, only Go's monotonic clock is virtual.
+// Only Go's monotonic clock is virtual in a synctest bubble, so base now on that clock.
 func init() { now = func() time.Duration { return monotonic() + time.Duration(suspended.Load()) } }
 
-// Suspend puts the lease into the state that it has when the machine was suspended until d after
-// the deadline. The loss is not reported yet.
+// Suspend simulates a machine that resumes d after the lease's deadline. It doesn't report the
+// loss.
 func (l *Lease) Suspend(d time.Duration) { l.deadline.Store(int64(now() - d)) }
 
 func TestSinceBoot_Runs(t *testing.T) {
@@ -29,10 +29,10 @@ func TestSinceBoot_Runs(t *testing.T) {
 }
 
 func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
-	const trusted = 54 * time.Second // of a TTL of a minute
+	const trusted = 54 * time.Second // a TTL of one minute, minus the margin
 	for _, c := range []struct {
 		name      string
-		after     time.Duration // since the grant; renewals are due every 20 s
+		after     time.Duration // since the grant; keepalives are due every 20 s
 		suspended time.Duration
 		lost      bool
 	}{
@@ -71,7 +71,7 @@ func TestLease_SuspensionDuringARenewalCounts(t *testing.T) {
 	})
 }
 
-// BenchmarkAlive measures nearly all of the time that Report.Held takes.
+// BenchmarkAlive measures Alive, which accounts for nearly all the cost of Report.Held.
 func BenchmarkAlive(b *testing.B) {
 	virtual := now
 	now = sinceBoot

@@ -37,8 +37,9 @@ func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint3
 	}
 }
 
-// Renew sends one keepalive for any lease, and returns how long after the call began the lease can
-// be trusted. It returns rpctypes.ErrLeaseNotFound if the lease has expired or was revoked.
+// Renew sends one keepalive for any lease, and returns how long the lease can be trusted, measured
+// from the start of the call. It returns rpctypes.ErrLeaseNotFound if the lease has expired or was
+// revoked.
 func Renew(limit request.Limit, conn *request.Conn, id int64) (time.Duration, error) {
 	limit.HedgeLate = true // etcd 3.5 counts a canceled keepalive as a failed RPC
 	r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {
@@ -69,7 +70,7 @@ func keepAlive(ctx context.Context, conn *request.Conn, req *pb.LeaseKeepAliveRe
 		return nil, err
 	}
 	defer st.Cancel()
-	st.Client.Send(req) // Recv returns its error too
+	st.Client.Send(req) // a failure surfaces in Recv
 	resp, err := st.Client.Recv()
 	if err == nil {
 		closeGracefully(st)

@@ -39,7 +39,7 @@ func TestGrant_Outcomes(t *testing.T) {
 	}
 }
 
-// A deposed etcd leader confirms keepalives that the cluster never sees.
+// A deposed etcd leader acknowledges keepalives that the cluster never sees.
 func TestRenew_IgnoresDeposedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
