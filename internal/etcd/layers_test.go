@@ -13,7 +13,7 @@ import (
 
 const module = "github.com/PumpkinSeed/locker"
 
-// The packages of the locks use package etcd, and none of those below it.
+// The locking packages may import package etcd, but none of its subpackages.
 func TestLockPackagesUseOnlyTheFacade(t *testing.T) {
 	for _, folder := range []string{"../..", "../keys", "../holds", "../queue", "../protocol"} {
 		for _, path := range imports(t, folder) {
@@ -22,7 +22,8 @@ func TestLockPackagesUseOnlyTheFacade(t *testing.T) {
 	}
 }
 
-// The client of etcd knows no locks.
+// Package etcd and its subpackages know nothing about locks: syncutil is the only other package of
+// this module that they may import.
 func TestNoLocksBehindTheFacade(t *testing.T) {
 	folders, err := filepath.Glob("*/")
 	require.NoError(t, err)
@@ -34,7 +35,7 @@ func TestNoLocksBehindTheFacade(t *testing.T) {
 	}
 }
 
-// imports returns the packages that the code in a folder imports.
+// imports returns the import paths used by the non-test files in a directory.
 func imports(t *testing.T, folder string) (paths []string) {
 	names, err := filepath.Glob(filepath.Join(folder, "*.go"))
 	require.NoError(t, err)

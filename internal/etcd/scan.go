@@ -27,8 +27,9 @@ const (
 
 func (n Need) wants(leased bool) bool { return n == Always || n == IfLeased && leased }
 
-// Page sizes, in keys. For each page, etcd counts all the keys that follow, so pages grow tenfold.
-// The cap bounds the memory of the member, which loads the values even for a keys-only read.
+// Page sizes, in keys. etcd counts all the remaining keys for every page, so pages grow tenfold to
+// keep their number low. The cap bounds the member's memory use, because etcd loads the values even
+// for a keys-only read.
 const (
 	firstPage = 200
 	maxPage   = 16_000
@@ -37,9 +38,11 @@ const (
 // readLanes is how many transactions one call of readRanges has in flight.
 const readLanes = 4
 
-// Scan returns the keys with a prefix that need selects, in order. It lists the keys without their
-// values first, so it transfers no other values. The result is not a snapshot. ctx bounds the scan.
-// The client's timeout bounds a one-page scan as a whole, and each request of a longer one.
+// Scan returns the keys under a prefix that need selects, in order. It first lists the keys without
+// their values, so it transfers only the values that are needed. The result is not a snapshot.
+//
+// ctx bounds the whole scan. The client's timeout applies to a single-page scan as a whole, and to
+// each request of a longer scan.
 func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) ([]*mvccpb.KeyValue, error) {
 	var found []*mvccpb.KeyValue
 	s, end := scan{client: c, ctx: ctx, need: need, first: c.Within(ctx)}, watch.PrefixEnd(prefix)
@@ -55,7 +58,7 @@ func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) 
 		kvs, fetchErr := s.fetch(p)
 		listing.Wait()
 		for _, kv := range kvs {
-			if need(string(kv.Key)).wants(kv.Lease != 0) { // the key may be newer than the page
+			if need(string(kv.Key)).wants(kv.Lease != 0) { // the key may have changed since it was listed
 				found = append(found, kv)
 			}
 		}
@@ -74,13 +77,13 @@ type page struct {
 	more      bool // another page follows
 }
 
-// A scan is one call of Scan.
+// A scan is the state of one call to [Client.Scan].
 type scan struct {
 	client *Client
 	ctx    context.Context
 	need   func(key string) Need
 	first  Limit // shared by all requests if there is only one page
-	large  bool  // there are more pages
+	large  bool  // there is more than one page
 }
 
 func (s scan) limit() Limit {
@@ -88,7 +91,9 @@ func (s scan) limit() Limit {
 		return s.first
 	}
 	limit := s.client.Within(s.ctx)
-	limit.HedgeLate = true // responses take much longer than usual, so a prompt hedge would double the traffic
+	// Large pages are much slower than usual requests, so the usual hedge delay would double the
+	// traffic.
+	limit.HedgeLate = true
 	return limit
 }
 
@@ -108,9 +113,10 @@ func (s scan) list(from, end []byte, size int64) (page, error) {
 
 // fetch reads the needed keys of a page with their values.
 //
-// Since etcd 3.7, a keys-only read omits the leases unless it is sorted by value, which only works
-// for a bounded range. So a page that shows no lease may have to be listed again. If the keys that
-// we want are adjacent and all have leases, a comparison lets etcd return their values instead.
+// Since etcd 3.7, a keys-only read omits lease IDs unless it is sorted by value, which only works
+// for a bounded range. A page that shows no leases may therefore have to be listed again, sorted by
+// value. If the candidate keys are adjacent, that transaction first checks whether they all have
+// leases, and if so returns their values instead, which saves a round trip.
 func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 	showsLeases := slices.ContainsFunc(p.keys, func(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 })
 	ranges, guessed := s.ranges(p, !showsLeases)
@@ -160,8 +166,8 @@ func (s scan) ranges(p page, assumeLeased bool) (ranges []*pb.RangeRequest, gues
 // successor returns the first possible key after key.
 func successor(key []byte) []byte { return append(slices.Clip(key), 0) }
 
-// ReadKeys returns those of the keys that exist. Up to MaxOps keys are read at one revision. ctx
-// bounds the call, and the client's timeout bounds each request.
+// ReadKeys reads the given keys and returns those that exist. Up to [MaxOps] keys are read at a
+// single revision. ctx bounds the call, and the client's timeout bounds each request.
 func (c *Client) ReadKeys(ctx context.Context, keys ...string) ([]*mvccpb.KeyValue, error) {
 	ranges := make([]*pb.RangeRequest, len(keys))
 	for i, key := range keys {

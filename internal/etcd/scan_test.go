@@ -24,7 +24,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-// versions has one etcd whose keys-only reads show the leases, and one whose reads don't.
+// versions lists one etcd version whose keys-only reads include lease IDs, and one whose reads
+// don't.
 var versions = []string{"3.6.14", "3.7.3"}
 
 // A store is an in-memory etcd with a client, whose transactions it records.
@@ -153,8 +154,8 @@ func TestScan_Requests(t *testing.T) {
 	}
 }
 
-// If one key replaces another between the two reads of a page, Scan must not miss both: a
-// read-write lock would look free although it was held all the time.
+// If one key replaces another between the two reads of a page, Scan must not miss both, or a
+// read-write lock could look free although it was held throughout.
 func TestScan_KeyIsReplaced(t *testing.T) {
 	for _, version := range versions {
 		for _, next := range []string{"p/a", "p/z"} {
@@ -196,8 +197,8 @@ func TestReadKeys_LowMaxTxnOps(t *testing.T) {
 	})
 }
 
-// A watch on all keys has the empty key, which etcd rejects in a read. Its health check must still
-// succeed, or the watch's owner would keep rereading everything.
+// A watch on all keys uses the empty key, which etcd rejects in a read. The watch's health check
+// must still succeed, or its consumer would keep rereading everything.
 func TestReadable_EmptyKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newStore(t, "")
@@ -207,7 +208,7 @@ func TestReadable_EmptyKey(t *testing.T) {
 	})
 }
 
-// A short scan takes two requests, but no longer than one may.
+// A single-page scan sends two requests, which share one timeout.
 func TestScan_OnePageWithinTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newStore(t, "")
