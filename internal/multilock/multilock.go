@@ -1,6 +1,5 @@
-// Package multilock acquires several locks so that two clients cannot block each other for ever. All
-// clients acquire their locks in the same order, and none waits for a lock while it holds a later
-// one.
+// Package multilock acquires multiple locks without deadlocking. All clients acquire their locks in
+// the same order, and no client waits for a lock while holding a later one.
 package multilock
 
 import (
@@ -9,27 +8,28 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// Locks are the locks that a caller wants, from 0 on, in the order that all clients share.
+// Locks is the set of locks to acquire, indexed from 0 in the order that all clients share.
 type Locks interface {
-	// Wait acquires a lock, and waits while others have it. The caller holds all locks before it.
+	// Wait blocks until it has acquired lock i. It is called only when all earlier locks are held.
 	Wait(i int) error
 
-	// Try acquires a lock if it is free. Several goroutines call it at the same time.
+	// Try acquires lock i if it is free. It must be safe for concurrent use.
 	Try(i int) (acquired bool)
 
-	// Release releases a lock that Try has acquired. Several goroutines call it at the same time.
+	// Release releases a lock acquired by Try. It must be safe for concurrent use.
 	Release(i int)
 }
 
-// most is how many locks Acquire tries at the same time. They fit into a few transactions.
+// most is the maximum number of locks that [Acquire] tries concurrently. That many fit in a few
+// transactions.
 const most = 256
 
-// Acquire acquires n locks. With an error of Wait, the first locks are held, and all others are
-// not.
+// Acquire acquires n locks. If Wait fails, Acquire returns its error, and the caller still holds
+// the first held locks but no others.
 //
-// Acquire waits for one lock, and then tries those after it at the same time. If one of these is
-// taken, Acquire releases those behind it, and waits for it. Then it tries few at first, and more
-// each time. So a client that meets others all the time does little in vain.
+// Acquire waits for one lock and then tries a batch of the following locks concurrently. If one of
+// them is contended, it releases the locks after that one and waits for it. The batch size then
+// restarts at 2 and doubles each round, so that little work is wasted under heavy contention.
 func Acquire(n int, locks Locks) (held int, err error) {
 	for together := most; held < n; together = min(2*together, most) {
 		if err := locks.Wait(held); err != nil {

@@ -9,11 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// table is what other clients have of some locks. Each lock of other clients becomes free when
-// Wait is called for it.
+// A table is a fake set of locks, some of which other clients hold. Those clients release a lock as
+// soon as Wait is called for it.
 type table struct {
 	t     *testing.T
-	mu    sync.Mutex // guards all below
+	mu    sync.Mutex // guards the fields below
 	taken map[int]bool
 	ours  map[int]bool
 	fails int // Wait returns an error for this lock
@@ -68,8 +68,8 @@ func TestAcquire_Free(t *testing.T) {
 	require.Equal(t, 498, l.tries)
 }
 
-// Acquire holds all locks at the end, whichever were taken, and the first ones after an error. It
-// waits for each lock that was taken, and does little in vain.
+// Whichever locks are contended, Acquire ends up holding all of them or, after an error, exactly
+// those before the one that failed. The number of tries stays linear in the number of locks.
 func TestAcquire_SomeAreTaken(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 1000 {
@@ -79,7 +79,7 @@ func TestAcquire_SomeAreTaken(t *testing.T) {
 		}
 		if random.IntN(3) == 0 {
 			l.fails = random.IntN(n)
-			l.taken[l.fails] = true // otherwise Try may acquire it
+			l.taken[l.fails] = true // keeps Try from acquiring it
 		}
 		held, err := Acquire(n, l)
 		if l.fails >= 0 {

@@ -20,7 +20,7 @@ var seeds = flag.Uint64("seeds", 100, "`number` of random histories")
 //   - No due tick is lost: once the job is healthy, a run has covered every tick that has passed.
 //   - No tick runs again after it has completed.
 //   - Every run has a due tick that no earlier run has covered, so a deploy alone runs nothing.
-//   - The record tells the truth about successes and failures.
+//   - The record accurately reflects successes and failures.
 func TestProperties(t *testing.T) {
 	runs := 0
 	for seed := range *seeds {
@@ -41,7 +41,7 @@ func TestProperties(t *testing.T) {
 // delay.
 type timetable struct {
 	period, phase, delay time.Duration
-	kind                 string // of the delay: "fixed", "per process" or "per call"
+	kind                 string // how the delay is chosen: "fixed", "per process" or "per call"
 }
 
 func (s timetable) base(t time.Time) time.Time {
@@ -50,7 +50,7 @@ func (s timetable) base(t time.Time) time.Time {
 
 // A duty is a base tick that no run has covered yet.
 type duty struct {
-	from, due time.Time // it may run from the first time on, and is certainly due at the second
+	from, due time.Time // it may run at from, and is certainly due at due
 	optional  bool      // the schedule changed around that time, so it may be skipped
 }
 
@@ -65,10 +65,10 @@ type world struct {
 	store     store
 	timetable timetable
 	replicas  []Replica
-	outcome   keys.Outcome // of runs that start now
+	outcome   keys.Outcome // the outcome of runs that start now
 
 	duties    []duty
-	counted   time.Time // duties has the timetable's ticks up to this time
+	counted   time.Time // the timetable's ticks up to this time were added to duties
 	completed time.Time // the latest completed tick
 	succeeded time.Time // the latest successful tick
 	runs      int

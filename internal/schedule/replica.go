@@ -12,33 +12,37 @@ const (
 	minBackoff = time.Second
 	maxBackoff = 10 * time.Minute
 
-	// deployTime is how long after its start a replica that changed the schedule checks the record
-	// once more, because a replica of the previous deployment may have run the job meanwhile.
+	// deployTime is how long a rolling deploy is assumed to take. A replica that changed the
+	// schedule rechecks the record that long after it started, because a replica of the previous
+	// deployment may have run the job in the meantime.
 	deployTime = 15 * time.Minute
 
-	// draws is how many calls with the same argument must agree for a schedule to be deterministic.
+	// draws is how many calls with the same argument must agree for a schedule to be considered
+	// deterministic.
 	draws = 32
 )
 
-// A Replica is what one call of Schedule knows about its job. It is an immutable value.
+// A Replica is what one call to Schedule knows about its job. It is immutable: methods that change
+// it return a copy.
 type Replica struct {
 	schedule func(time.Time) time.Time
-	random   bool      // the schedule draws jitter in each call
+	random   bool      // the schedule adds random jitter on every call
 	started  time.Time // when the call began
 
 	record   keys.Record // as last read; another replica may have changed it since
-	revision int64       // of the tick key at that read
+	revision int64       // the tick key's revision at that read
 	seen     time.Time   // when the replica first read the record's tick
 
 	failed  time.Time     // tick of this replica's failed run, until the next read
 	backoff time.Duration // after the last failure; 0 if the job is not failing
-	retry   time.Time     // end of that backoff
+	retry   time.Time     // when that backoff is over
 
 	review   time.Time // when to compare the recorded next tick with the schedule; zero for never
 	outdated bool      // that comparison found the recorded tick missing or different
 }
 
-// New returns the Replica of a call that starts now. schedule returns the first tick after a time.
+// New returns the Replica for a Schedule call that starts at now. schedule returns the first tick
+// after a given time.
 func New(schedule func(time.Time) time.Time, now time.Time) Replica {
 	r := Replica{schedule: schedule, started: now, review: now}
 	for first, i := r.next(now), 1; i < draws && !r.random; i++ {
@@ -49,7 +53,7 @@ func New(schedule func(time.Time) time.Time, now time.Time) Replica {
 
 // next returns the first tick after t, or zero if there is none.
 func (r Replica) next(t time.Time) time.Time {
-	if next := r.schedule(t.Local()); next.After(t) { // cron evaluates a schedule in the zone of its argument
+	if next := r.schedule(t.Local()); next.After(t) { // cron uses its argument's time zone
 		return next
 	}
 	return time.Time{}
@@ -71,8 +75,8 @@ func (r Replica) At(now time.Time) Replica {
 	return r
 }
 
-// Observe returns the replica after it has read the record. revision is that of the tick key, and
-// complete reports whether the user has permission for the whole record.
+// Observe returns the replica's state after reading the record. revision is the tick key's
+// revision, and complete reports whether the user has permission for all of the record's keys.
 func (r Replica) Observe(now time.Time, record keys.Record, revision int64, complete bool) Replica {
 	advanced := !record.Tick.Equal(r.record.Tick)
 	switch {
@@ -96,8 +100,8 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, comp
 	return r
 }
 
-// backOff doubles the backoff after a failure on any replica. The backoff ends early at the tick
-// after the one that failed.
+// backOff doubles the backoff after a run has failed on any replica. The backoff is cut short by
+// the tick that follows the failed one.
 func (r Replica) backOff(now time.Time, record keys.Record) Replica {
 	failed := r.failed
 	if failed.IsZero() && record.Attempt.Outcome == keys.Failed && !record.Attempt.Ended.Equal(r.record.Attempt.Ended) {
@@ -120,16 +124,17 @@ func (r Replica) expectsOtherTick() bool {
 	return !first.Equal(r.record.Next)
 }
 
-// Recorded returns the replica after it has stored the update of a [Record] decision.
+// Recorded returns the replica's state after storing the update from a [Record] decision.
 func (r Replica) Recorded(u keys.Update) Replica {
-	if u.Tick.Equal(r.record.Tick) { // otherwise the schedule has started, which the next read shows
+	// An update that changes the tick starts the schedule, and is picked up by the next read.
+	if u.Tick.Equal(r.record.Tick) {
 		r.record, r.outdated = u.Record, false
 	}
 	return r
 }
 
-// Finish returns the replica after it has carried out a [Run] decision, and the update that records
-// the outcome. value is that of the job's lock.
+// Finish returns the replica's state after acting on a [Run] decision, and the update that records
+// the outcome. value is the value of the job's lock.
 func (r Replica) Finish(d Decision, outcome keys.Outcome, began, ended time.Time, value string) (Replica, keys.Update) {
 	if outcome == keys.Succeeded {
 		return r, r.record.Succeed(keys.Success{Tick: d.Tick, Began: began, Ended: ended, Value: value}, d.Next)

@@ -60,8 +60,8 @@ func (r Replica) Decide(now time.Time) Decision {
 	return Decision{Action: Run, Tick: tick, Next: next}
 }
 
-// firstTick returns the first tick that has not completed, or zero if the schedule has ended, and
-// the time from which it was computed.
+// firstTick returns the first tick that hasn't completed, or zero if the schedule has no more
+// ticks. from is the time that the tick was computed from.
 func (r Replica) firstTick() (from, first time.Time) {
 	if limit, ahead := r.recordIsAhead(); ahead {
 		return limit, r.next(limit)
@@ -70,26 +70,27 @@ func (r Replica) firstTick() (from, first time.Time) {
 	first, recorded := r.next(from), r.record.Next
 	switch {
 	case recorded.IsZero(), recorded.Equal(first):
-		// The schedule is unchanged. Without a record we can't tell, and a lost run is worse than
-		// an early one.
+		// Either the schedule is unchanged, or no next tick is recorded and we can't tell. Assume
+		// that it is unchanged, because a lost run is worse than an early one.
 		return from, first
 	case !recorded.After(r.started):
-		// A tick was already due when this replica brought its schedule, so that tick still runs.
+		// The recorded tick was already due when this replica started, so it still runs despite the
+		// new schedule.
 		return from, recorded.Local()
 	case first.IsZero():
 		return from, first
 	case r.isJitter(recorded, first):
 		return from, recorded.Local()
 	case !first.After(r.started):
-		// The schedule has changed, and the new one was not in force at this tick.
+		// The schedule has changed, and this tick predates the new schedule, so skip it.
 		return r.started, r.next(r.started)
 	}
 	return from, first
 }
 
-// recordIsAhead reports whether the record was written by a clock that is more than one tick ahead.
-// Such a record completes only the ticks up to limit. If the fast replica is still running, it
-// changes the record again before the tick after that.
+// recordIsAhead reports whether the record was written by a replica whose clock is more than one
+// tick ahead. Such a record is trusted to have completed only the ticks up to limit. If the fast
+// replica is still running, it updates the record again before the tick after limit.
 func (r Replica) recordIsAhead() (limit time.Time, ahead bool) {
 	limit = r.next(r.seen)
 	return limit, !limit.IsZero() && r.record.Origin().After(limit)
@@ -106,8 +107,8 @@ func (r Replica) isJitter(recorded, own time.Time) bool {
 	return !own.After(r.started) && recorded.Sub(own) < min(maxShift, following.Sub(own)/2)
 }
 
-// latestTick returns the last tick up to now and the one after it, given a tick that has passed.
-// One run catches up on all of them.
+// latestTick returns the last tick at or before now, and the tick after that. tick must be one that
+// has already passed. A single run catches up on all the ticks in between.
 func (r Replica) latestTick(tick, now time.Time) (latest, next time.Time) {
 	// After a long downtime, skip to the last day's ticks if there are any.
 	if day := now.AddDate(0, 0, -1); tick.Before(day) {

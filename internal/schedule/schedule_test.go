@@ -39,7 +39,8 @@ func (s *store) read() (record keys.Record, revision int64) {
 	return record, keys.OrZero(tick).ModRevision
 }
 
-// decide returns a replica's decision, after a read unless it is waiting.
+// decide returns a replica's decision. Unless the replica is just waiting, it rereads the record
+// first.
 func (s *store) decide(r *Replica, now time.Time) Decision {
 	*r = r.At(now)
 	if d := r.Decide(now); d.Action == Wait {
@@ -69,7 +70,7 @@ func (s *store) serve(r *Replica, from, to time.Duration) (runs []time.Duration)
 	return runs
 }
 
-// deploy is serve for a new replica.
+// deploy is like serve, but starts a new replica.
 func (s *store) deploy(next func(time.Time) time.Time, from, to time.Duration) []time.Duration {
 	r := New(next, epoch.Add(from))
 	return s.serve(&r, from, to)
@@ -136,8 +137,8 @@ func TestRollingDeploy(t *testing.T) {
 	require.Empty(t, s.deploy(at(7*day, 0), day, 2*day))
 }
 
-// Without a record, a change looks like a missed tick, which runs. If nothing is due, the replica
-// adds the next tick to the record.
+// Without a recorded next tick, a schedule change is indistinguishable from a missed tick, so the
+// job runs. If nothing is due, the replica adds the next tick to the record.
 func TestWithoutRecord(t *testing.T) {
 	for deploy, want := range map[time.Duration][]time.Duration{time.Hour: nil, 10 * time.Hour: {10 * time.Hour}} {
 		var s store
@@ -149,7 +150,8 @@ func TestWithoutRecord(t *testing.T) {
 	}
 }
 
-// One replica's run fails after the next tick. Another replica doesn't back off from that tick.
+// One replica's run fails after the next tick is already due. Another replica runs that tick
+// without backing off.
 func TestFailureAfterTheNextTick(t *testing.T) {
 	var s store
 	hourly := at(time.Hour, 0)

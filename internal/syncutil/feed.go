@@ -5,20 +5,21 @@ import (
 	"sync"
 )
 
-// maxPending is how many values a Feed keeps for a slow function.
+// maxPending is how many values a [Feed] buffers for a slow callback.
 const maxPending = 10_000
 
-// A Feed passes values to a function, one at a time and in order. The function may be slow, because
-// Add does not wait for it. If too many values are pending, the Feed drops new ones.
+// A Feed delivers values to a callback, one at a time and in order. The callback may be slow,
+// because [Feed.Add] doesn't wait for it. While maxPending values are buffered, new ones are
+// dropped.
 type Feed[T any] struct {
 	f     func(v T, missed int) // missed is how many values were dropped before v
 	tasks *Group                // runs pass
 
-	mu      sync.Mutex // guards all below
+	mu      sync.Mutex // guards the fields below
 	pending []fed[T]
-	missed  int   // since the last value that was added
-	total   int64 // values that were dropped
-	passing bool  // a goroutine runs pass; it ends when no value is pending
+	missed  int   // values dropped since the last one that was buffered
+	total   int64 // values dropped in total
+	passing bool  // whether pass is running; it exits when pending is empty
 }
 
 type fed[T any] struct {
@@ -28,13 +29,15 @@ type fed[T any] struct {
 
 type feedsKey struct{}
 
-// WithFeeds returns a ctx whose Feeds run their functions in a Group. The owner of the Group can
-// wait for pending values. After that the Feeds drop all values.
+// WithFeeds returns a context that makes [NewFeed] run callbacks in tasks, so that [Group.Wait]
+// waits for all buffered values to be delivered. Values added after Wait returns are never
+// delivered.
 func WithFeeds(ctx context.Context, tasks *Group) context.Context {
 	return context.WithValue(ctx, feedsKey{}, tasks)
 }
 
-// NewFeed returns a Feed that passes values to f. If ctx has a Group, its owner waits for f.
+// NewFeed returns a Feed that delivers values to f. If ctx comes from [WithFeeds], f runs in that
+// context's [Group].
 func NewFeed[T any](ctx context.Context, f func(v T, missed int)) *Feed[T] {
 	tasks, ok := ctx.Value(feedsKey{}).(*Group)
 	if !ok {
@@ -43,7 +46,7 @@ func NewFeed[T any](ctx context.Context, f func(v T, missed int)) *Feed[T] {
 	return &Feed[T]{f: f, tasks: tasks}
 }
 
-// Add passes a value on.
+// Add queues v for the callback, or drops it if the buffer is full. It never blocks.
 func (f *Feed[T]) Add(v T) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -59,7 +62,7 @@ func (f *Feed[T]) Add(v T) {
 	}
 }
 
-// Missed returns how many values were dropped.
+// Missed returns the total number of dropped values.
 func (f *Feed[T]) Missed() int64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -72,7 +75,8 @@ func (f *Feed[T]) pass() {
 	}
 }
 
-// next removes the first pending value. If there is none, it returns false, and pass must return.
+// next removes and returns the first buffered value. If there is none, it returns false, and pass
+// must return.
 func (f *Feed[T]) next() (v fed[T], ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -80,7 +84,7 @@ func (f *Feed[T]) next() (v fed[T], ok bool) {
 		f.pending, f.passing = nil, false
 		return v, false
 	}
-	v, f.pending[0] = f.pending[0], v // the array must not keep the value
+	v, f.pending[0] = f.pending[0], v // clear the slot so that the value can be collected
 	f.pending = f.pending[1:]
 	return v, true
 }

@@ -8,8 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Add never blocks. All values arrive in order, and those that were dropped are counted in the next
-// one.
+// Add never blocks. Values arrive in order, and each one reports how many were dropped before it.
 func TestFeed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		unblock, next, total := make(chan struct{}), 0, 0
@@ -20,7 +19,7 @@ func TestFeed(t *testing.T) {
 			next = v + 1
 		})
 		f.Add(0)
-		synctest.Wait() // the function has it
+		synctest.Wait() // the callback is now blocked on 0
 		for v := range maxPending + 5 {
 			f.Add(v + 1)
 		}
@@ -36,7 +35,7 @@ func TestFeed(t *testing.T) {
 	})
 }
 
-// The owner of the Group waits for all pending values. After that the function is not called.
+// Group.Wait waits for all buffered values, and the callback is never called afterward.
 func TestWithFeeds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var tasks Group

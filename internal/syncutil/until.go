@@ -5,8 +5,9 @@ import (
 	"sync"
 )
 
-// Until returns a ctx that ends with parent, or when done is closed, then with cause. If there is a
-// cause at the call, ctx has ended when Until returns. The caller must call cancel.
+// Until returns a copy of parent that is also canceled when done is closed, with the result of
+// cause as its cause. If cause already returns an error, the context is canceled before Until
+// returns. The caller must call cancel.
 func Until(parent context.Context, done <-chan struct{}, cause func() error) (ctx context.Context, cancel func()) {
 	ctx, end := context.WithCancelCause(parent)
 	var watching sync.WaitGroup
