@@ -45,8 +45,8 @@ func write(t *testing.T, c *conn) {
 	require.NoError(t, err)
 }
 
-// answer sends a byte from the server and reads it on c.
-func answer(t *testing.T, c *conn, server net.Conn) {
+// respond sends a byte from the server and reads it on c.
+func respond(t *testing.T, c *conn, server net.Conn) {
 	t.Helper()
 	go server.Write([]byte("y"))
 	_, err := c.Read(make([]byte, 1))
@@ -65,21 +65,21 @@ func writeUntilClosed(c *conn) time.Duration {
 	}
 }
 
-func TestConn_IsClosedWhenSilent(t *testing.T) {
+func TestConn_IsClosedWhenUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, servers := newConns(t, 3)
-		silent, healthy, idle := conns[0], conns[1], conns[2]
+		unresponsive, healthy, idle := conns[0], conns[1], conns[2]
 		write(t, idle)
-		write(t, silent)
+		write(t, unresponsive)
 		time.Sleep(probeDelay)
-		write(t, silent)
+		write(t, unresponsive)
 		for range 10 {
 			time.Sleep(minReadTimeout / 10)
-			require.Contains(t, silent.dialer.conns, silent)
+			require.Contains(t, unresponsive.dialer.conns, unresponsive)
 			write(t, healthy)
-			answer(t, healthy, servers[1])
+			respond(t, healthy, servers[1])
 		}
-		_, err := silent.Conn.Write([]byte("x"))
+		_, err := unresponsive.Conn.Write([]byte("x"))
 		require.ErrorIs(t, err, io.ErrClosedPipe, "closed by a write to another connection")
 		write(t, healthy)
 		write(t, idle)
@@ -92,7 +92,7 @@ func TestConn_IsClosedAfterOneHedgedRequest(t *testing.T) {
 		conns, servers := newConns(t, 1)
 		c := conns[0]
 		write(t, c)
-		answer(t, c, servers[0])
+		respond(t, c, servers[0])
 		for _, delay := range []time.Duration{1, 25, 50, 100, 200, 400} {
 			time.Sleep(delay * ms)
 			write(t, c)
@@ -103,7 +103,7 @@ func TestConn_IsClosedAfterOneHedgedRequest(t *testing.T) {
 	})
 }
 
-func TestConn_StaysOpenAfterAPause(t *testing.T) {
+func TestConn_StaysOpenAfterBeingIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, servers := newConns(t, 2)
 		idle, busy := conns[0], conns[1]
@@ -112,29 +112,29 @@ func TestConn_StaysOpenAfterAPause(t *testing.T) {
 		for range 20 {
 			time.Sleep(200 * ms)
 			write(t, busy)
-			answer(t, busy, servers[1])
+			respond(t, busy, servers[1])
 		}
 		write(t, idle) // starts the read timeout
 		time.Sleep(minReadTimeout / 2)
 		write(t, busy)
-		answer(t, idle, servers[0])
+		respond(t, idle, servers[0])
 	})
 }
 
-func TestDialer_WaitsLongerForASilentCluster(t *testing.T) {
+func TestDialer_WaitsLongerForAnUnresponsiveCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDialer()
 		for _, readTimeout := range []time.Duration{1, 2, 4, 8, 8} {
 			c, _ := addConn(t, d)
 			require.Equal(t, readTimeout*time.Second+probeDelay, writeUntilClosed(c))
 		}
-		silent, _ := addConn(t, d)
+		unresponsive, _ := addConn(t, d)
 		healthy, server := addConn(t, d)
-		answer(t, healthy, server) // may be part of the handshake
+		respond(t, healthy, server) // may be part of the handshake
 		require.Equal(t, maxReadTimeout, d.readTimeout)
 		time.Sleep(handshakeTime + ms)
-		answer(t, healthy, server)
-		require.Equal(t, minReadTimeout+probeDelay, writeUntilClosed(silent))
+		respond(t, healthy, server)
+		require.Equal(t, minReadTimeout+probeDelay, writeUntilClosed(unresponsive))
 	})
 }
 
@@ -177,7 +177,7 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 	d.proxy = func(r *http.Request) (*url.URL, error) {
 		return &url.URL{Scheme: "http", User: url.UserPassword("user", "secret"), Host: l.Addr().String()}, nil
 	}
-	for _, answer := range []string{"HTTP/1.1 200 Connection established\r\n\r\nfrom etcd", "HTTP/1.1 502 Bad Gateway\r\n\r\n", "", "nothing"} {
+	for _, response := range []string{"HTTP/1.1 200 Connection established\r\n\r\nfrom etcd", "HTTP/1.1 502 Bad Gateway\r\n\r\n", "", "nothing"} {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		requests := make(chan *http.Request, 1)
@@ -188,18 +188,18 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 			}
 			r, _ := http.ReadRequest(bufio.NewReader(server))
 			requests <- r
-			if answer == "nothing" {
+			if response == "nothing" {
 				cancel()
 				io.Copy(io.Discard, server)
 			}
-			io.WriteString(server, answer)
+			io.WriteString(server, response)
 			server.Close()
 		}()
 		c, err := d.dial(ctx, "etcd.invalid:2379")
 		r := <-requests
 		require.Equal(t, "CONNECT etcd.invalid:2379", r.Method+" "+r.Host)
 		require.Equal(t, "Basic dXNlcjpzZWNyZXQ=", r.Header.Get("Proxy-Authorization"))
-		switch answer {
+		switch response {
 		case "":
 			require.ErrorContains(t, err, "connect through proxy "+l.Addr().String()+": unexpected EOF")
 		case "nothing":
@@ -219,11 +219,11 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 }
 
 // A busy process may not read a response until seconds after it arrives.
-func TestConn_StaysOpenWithAnUnreadAnswer(t *testing.T) {
+func TestConn_StaysOpenWithAnUnreadResponse(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer l.Close()
-	for _, answered := range []bool{true, false} {
+	for _, responded := range []bool{true, false} {
 		raw, err := net.Dial("tcp", l.Addr().String())
 		require.NoError(t, err)
 		server, err := l.Accept()
@@ -232,7 +232,7 @@ func TestConn_StaysOpenWithAnUnreadAnswer(t *testing.T) {
 		c := newDialer().add(raw)
 		defer c.Close()
 		write(t, c)
-		if answered {
+		if responded {
 			_, err = server.Write([]byte("y"))
 			require.NoError(t, err)
 			socket, err := raw.(*net.TCPConn).SyscallConn()
@@ -243,7 +243,7 @@ func TestConn_StaysOpenWithAnUnreadAnswer(t *testing.T) {
 		c.probed = time.Now().Add(-minReadTimeout)
 		c.dialer.mu.Unlock()
 		_, err = c.Write([]byte("x"))
-		if answered {
+		if responded {
 			require.NoError(t, err)
 		} else {
 			require.Error(t, err)
@@ -276,16 +276,16 @@ func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
 		got, err := io.ReadAll(c)
 		require.Equal(t, reason, string(got))
 		if reason == "" {
-			require.ErrorIs(t, err, errClosedAtOnce)
+			require.ErrorIs(t, err, errClosedWithoutResponse)
 		}
 		require.NoError(t, raw.Close())
 		_, err = c.Read(make([]byte, 1))
-		require.ErrorIs(t, err, errSilent, "closed by the dialer or by gRPC")
+		require.ErrorIs(t, err, errUnresponsive, "closed by the dialer or by gRPC")
 	}
 }
 
 // After a restart, etcd may take seconds to log in all its clients.
-func TestConn_StaysOpenWhileATokenIsRequested(t *testing.T) {
+func TestConn_StaysOpenDuringALogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conns, _ := newConns(t, 1)
 		d := conns[0].dialer

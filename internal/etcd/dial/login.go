@@ -11,11 +11,11 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 )
 
-// awaitToken returns an interceptor for the login in clientv3.New. On its own, clientv3 sends that
+// retryLogin returns an interceptor for the login in clientv3.New. On its own, clientv3 sends that
 // login to a single member, waits even if the member is unresponsive, and returns only the
 // context's error. The interceptor retries and hedges the login, and reports why the last attempt
 // failed. It skips logins sent by a [request.Conn], which retries and hedges them itself.
-func awaitToken(members int) grpc.UnaryClientInterceptor {
+func retryLogin(members int) grpc.UnaryClientInterceptor {
 	return func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 		out, isLogin := reply.(*pb.AuthenticateResponse)
 		_, isBounded := ctx.Deadline() // by DialTimeout

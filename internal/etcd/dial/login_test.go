@@ -17,36 +17,36 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 )
 
-func TestAwaitToken(t *testing.T) {
+func TestRetryLogin(t *testing.T) {
 	down := status.Error(codes.Unavailable, "etcd is down")
 	learner := status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
 	for what, c := range map[string]struct {
-		answers []error // the last one is repeated
-		want    string
-		is      error
+		responses []error // the last one is repeated
+		want      string
+		is        error
 	}{
-		"a token":          {[]error{down, learner, nil}, "", nil},
+		"an auth token":    {[]error{down, learner, nil}, "", nil},
 		"a wrong password": {[]error{down, rpctypes.ErrGRPCAuthFailed}, "invalid user ID or password", rpctypes.ErrGRPCAuthFailed},
 		"no connection":    {[]error{learner, down}, "timed out waiting for etcd (last attempt: etcd is down)", request.ErrNoAnswer},
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				var mu sync.Mutex // guards c.answers
+				var mu sync.Mutex // guards c.responses
 				invoke := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 					mu.Lock()
 					defer mu.Unlock()
-					err := c.answers[0]
-					c.answers = c.answers[min(1, len(c.answers)-1):]
+					err := c.responses[0]
+					c.responses = c.responses[min(1, len(c.responses)-1):]
 					return err
 				}
 				twice := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
 					// The interceptor is installed twice if a program passes the options from
 					// locker.Config to NewFromConfig.
-					return awaitToken(3)(ctx, method, req, reply, cc, invoke, opts...)
+					return retryLogin(3)(ctx, method, req, reply, cc, invoke, opts...)
 				}
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
-				err := awaitToken(3)(ctx, "Authenticate", nil, &pb.AuthenticateResponse{}, nil, twice)
+				err := retryLogin(3)(ctx, "Authenticate", nil, &pb.AuthenticateResponse{}, nil, twice)
 				if c.want == "" {
 					require.NoError(t, err)
 					return
@@ -61,10 +61,10 @@ func TestAwaitToken(t *testing.T) {
 
 // etcd rejects this login with the code Unknown, but the error must not be treated as transient.
 func TestIntercept_UserWithoutPassword(t *testing.T) {
-	refuse := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
+	reject := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		return status.Error(codes.Unknown, "auth: authentication failed, password was given for no password user")
 	}
-	err := newDialer().intercept(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil, refuse)
+	err := newDialer().intercept(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil, reject)
 	require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
 	require.False(t, request.Classify(err).Transient)
 }
