@@ -20,9 +20,9 @@ type Locks interface {
 	Release(i int)
 }
 
-// most is the maximum number of locks that [Acquire] tries concurrently. That many fit in a few
+// maxBatch is the maximum number of locks that [Acquire] tries concurrently. That many fit in a few
 // transactions.
-const most = 256
+const maxBatch = 256
 
 // Acquire acquires n locks. If Wait fails, Acquire returns its error, and the caller still holds
 // the first held locks but no others.
@@ -31,24 +31,24 @@ const most = 256
 // them is contended, it releases the locks after that one and waits for it. The batch size then
 // restarts at 2 and doubles each round, so that little work is wasted under heavy contention.
 func Acquire(n int, locks Locks) (held int, err error) {
-	for together := most; held < n; together = min(2*together, most) {
+	for batch := maxBatch; held < n; batch = min(2*batch, maxBatch) {
 		if err := locks.Wait(held); err != nil {
 			return held, err
 		}
 		held++
-		acquired := make([]bool, min(together, n-held))
-		syncutil.For(len(acquired), most, func(i int) { acquired[i] = locks.Try(held + i) })
-		taken := slices.Index(acquired, false)
-		if taken < 0 {
+		acquired := make([]bool, min(batch, n-held))
+		syncutil.For(len(acquired), maxBatch, func(i int) { acquired[i] = locks.Try(held + i) })
+		contended := slices.Index(acquired, false)
+		if contended < 0 {
 			held += len(acquired)
 			continue
 		}
-		syncutil.For(len(acquired), most, func(i int) {
-			if i > taken && acquired[i] {
+		syncutil.For(len(acquired), maxBatch, func(i int) {
+			if i > contended && acquired[i] {
 				locks.Release(held + i)
 			}
 		})
-		held, together = held+taken, 1
+		held, batch = held+contended, 1
 	}
 	return held, nil
 }

@@ -12,13 +12,13 @@ import (
 // A table is a fake set of locks, some of which other clients hold. Those clients release a lock as
 // soon as Wait is called for it.
 type table struct {
-	t     *testing.T
-	mu    sync.Mutex // guards the fields below
-	taken map[int]bool
-	ours  map[int]bool
-	fails int // Wait returns an error for this lock
-	waits []int
-	tries int
+	t         *testing.T
+	mu        sync.Mutex // guards the fields below
+	contended map[int]bool
+	ours      map[int]bool
+	fails     int // Wait returns an error for this lock
+	waits     []int
+	tries     int
 }
 
 var errTest = errors.New("test")
@@ -26,12 +26,12 @@ var errTest = errors.New("test")
 func (l *table) Wait(i int) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	require.Len(l.t, l.ours, i, "waits while it holds a later lock, or not all earlier ones")
+	require.Len(l.t, l.ours, i, "Wait should be called with exactly the earlier locks held")
 	l.waits = append(l.waits, i)
 	if i == l.fails {
 		return errTest
 	}
-	delete(l.taken, i)
+	delete(l.contended, i)
 	l.ours[i] = true
 	return nil
 }
@@ -40,10 +40,10 @@ func (l *table) Try(i int) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.tries++
-	if !l.taken[i] {
+	if !l.contended[i] {
 		l.ours[i] = true
 	}
-	return !l.taken[i]
+	return !l.contended[i]
 }
 
 func (l *table) Release(i int) {
@@ -54,7 +54,7 @@ func (l *table) Release(i int) {
 }
 
 func newTable(t *testing.T) *table {
-	return &table{t: t, taken: map[int]bool{}, ours: map[int]bool{}, fails: -1}
+	return &table{t: t, contended: map[int]bool{}, ours: map[int]bool{}, fails: -1}
 }
 
 // Free locks cost one attempt each, and few round trips.
@@ -70,16 +70,16 @@ func TestAcquire_Free(t *testing.T) {
 
 // Whichever locks are contended, Acquire ends up holding all of them or, after an error, exactly
 // those before the one that failed. The number of tries stays linear in the number of locks.
-func TestAcquire_SomeAreTaken(t *testing.T) {
+func TestAcquire_SomeAreContended(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 1000 {
 		l, n := newTable(t), 1+random.IntN(40)
 		for range random.IntN(n + 1) {
-			l.taken[random.IntN(n)] = true
+			l.contended[random.IntN(n)] = true
 		}
 		if random.IntN(3) == 0 {
 			l.fails = random.IntN(n)
-			l.taken[l.fails] = true // keeps Try from acquiring it
+			l.contended[l.fails] = true // keeps Try from acquiring it
 		}
 		held, err := Acquire(n, l)
 		if l.fails >= 0 {

@@ -20,7 +20,7 @@ func TestGroup_StartsNothingAfterWait(t *testing.T) {
 			callers.Go(func() {
 				g.Go(func() {
 					if waited.Load() {
-						t.Error("a goroutine runs after Wait has returned")
+						t.Error("a goroutine ran after Wait returned")
 					}
 				})
 			})
@@ -37,7 +37,7 @@ func TestForEach_CallsForEveryItemWithinTheLimit(t *testing.T) {
 		start := time.Now()
 		ForEach(make([]struct{}, 10), 3, func(struct{}) {
 			if running.Add(1) > 3 {
-				t.Error("more calls than the limit")
+				t.Error("more concurrent calls than the limit")
 			}
 			time.Sleep(time.Second)
 			running.Add(-1)
@@ -55,7 +55,7 @@ func TestNotify_DoesNotBlock(t *testing.T) {
 	require.Len(t, c, 1)
 }
 
-func TestSleep_EndsWithCtx(t *testing.T) {
+func TestSleep_ReturnsWhenTheContextIsDone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
