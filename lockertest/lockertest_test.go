@@ -59,9 +59,9 @@ func TestRestart(t *testing.T) {
 		dead, err := locker.NewFromClient(t.Context(), etcd, int64(lockertest.TTL/time.Second))
 		require.NoError(t, err)
 		defer dead.Close()
-		lives := server.NewClient()
+		survivor := server.NewClient()
 		require.NoError(t, dead.Lock("a", "1", nil).Err)
-		held := lives.Lock("b", "1", nil)
+		held := survivor.Lock("b", "1", nil)
 		require.NoError(t, held.Err)
 
 		etcd.Close() // as far as others see, the holder has died
@@ -69,15 +69,15 @@ func TestRestart(t *testing.T) {
 		time.Sleep(lockertest.TTL / 2)
 		server.Restart()
 		restarted := time.Now()
-		require.NoError(t, lives.LockWait(t.Context(), "a", "2", nil).Err)
+		require.NoError(t, survivor.LockWait(t.Context(), "a", "2", nil).Err)
 		require.GreaterOrEqual(t, time.Since(restarted), lockertest.TTL)
-		require.True(t, held.Held(), "its holder lives")
+		require.True(t, held.Held(), "a live holder must keep its lock")
 	})
 }
 
 // A logger and an observer may write to the log of the test, which panics after the end of the
 // test.
-func TestLogOfTheTest(t *testing.T) {
+func TestLoggingToTheTest(t *testing.T) {
 	t.Parallel()
 	var written strings.Builder
 	synctest.Test(t, func(t *testing.T) {
@@ -206,7 +206,7 @@ func addUsers(t *testing.T, server *lockertest.Server) *clientv3.Client {
 	return admin
 }
 
-func TestUserWithoutRights(t *testing.T) {
+func TestUserWithoutPermissions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)

@@ -34,10 +34,10 @@ type event struct {
 // A fleet runs each replica of the service as a separate process.
 type fleet struct {
 	*testing.T
-	etcd   string
-	events chan event
-	made   map[string]string // the replica that has made the report of a tick
-	leader string            // according to the events so far
+	etcd      string
+	events    chan event
+	generated map[string]string // the replica that has made the report of a tick
+	leader    string            // according to the events so far
 }
 
 func (f *fleet) start(replica string) *exec.Cmd {
@@ -74,10 +74,10 @@ func (f *fleet) await(msg string, ok func(event) bool) event {
 		case e := <-f.events:
 			f.Log(e)
 			if e.Msg == "report generated" {
-				if other := f.made[e.Tick]; other != "" {
-					f.Errorf("%s and %s have made the report of %s", other, e.Replica, e.Tick)
+				if other := f.generated[e.Tick]; other != "" {
+					f.Errorf("%s and %s both generated the report for %s", other, e.Replica, e.Tick)
 				}
-				f.made[e.Tick] = e.Replica
+				f.generated[e.Tick] = e.Replica
 			}
 			if e.Msg == "elected leader" {
 				f.leader = e.Replica
@@ -86,7 +86,7 @@ func (f *fleet) await(msg string, ok func(event) bool) event {
 				return e
 			}
 		case <-timeout:
-			f.Fatalf("no replica logs %q", msg)
+			f.Fatalf("no replica logged %q", msg)
 		}
 	}
 }
@@ -109,7 +109,7 @@ func TestFleet(t *testing.T) {
 	cluster := memetcd.New(memetcd.Config{})
 	defer cluster.Close()
 	defer cluster.Leader().Serve(listener)()
-	f := &fleet{T: t, etcd: listener.Addr().String(), events: make(chan event, 1000), made: map[string]string{}}
+	f := &fleet{T: t, etcd: listener.Addr().String(), events: make(chan event, 1000), generated: map[string]string{}}
 	replicas := map[string]*exec.Cmd{}
 	for _, name := range []string{"a", "b", "c"} {
 		replicas[name] = f.start(name)
@@ -128,8 +128,8 @@ func TestFleet(t *testing.T) {
 		replicas[name] = f.start(name)
 		address := f.await("listening", by(name)).Address
 		f.await("connected", by(name))
-		if answer := post(t, "http://"+address+"/orders/7/ship"); !strings.Contains(answer, "shipped order 7") {
-			t.Error(answer)
+		if resp := post(t, "http://"+address+"/orders/7/ship"); !strings.Contains(resp, "shipped order 7") {
+			t.Error(resp)
 		}
 	}
 	f.await("report generated", anyReplica)

@@ -77,9 +77,9 @@ func ExampleNew() {
 }
 
 func scrape(registry *prometheus.Registry) string {
-	answer := httptest.NewRecorder()
-	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(answer, httptest.NewRequest(http.MethodGet, "/metrics", nil))
-	return answer.Body.String()
+	resp := httptest.NewRecorder()
+	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(resp, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+	return resp.Body.String()
 }
 
 // One registry has the metrics of two clients.

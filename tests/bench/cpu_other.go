@@ -4,4 +4,4 @@ package main
 
 import "time"
 
-func processorTime() time.Duration { return 0 }
+func cpuTime() time.Duration { return 0 }

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// processorTime returns how long this process has kept processors busy.
-func processorTime() time.Duration {
+// cpuTime returns how long this process has kept processors busy.
+func cpuTime() time.Duration {
 	var u syscall.Rusage
 	check(syscall.Getrusage(syscall.RUSAGE_SELF, &u))
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())

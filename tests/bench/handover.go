@@ -107,7 +107,7 @@ func openEvents(transaction bool) func() func(time.Duration) time.Duration {
 			check(err)
 			<-to.events
 			time.Sleep(wait)
-			handOver := from.cli.Txn(ctx).If(
+			handoff := from.cli.Txn(ctx).If(
 				clientv3.Compare(clientv3.ModRevision(lock), "=", token),
 				clientv3.Compare(clientv3.LeaseValue(lock), "=", from.lease),
 				clientv3.Compare(clientv3.ModRevision(to.key), "=", entry.Header.Revision),
@@ -120,7 +120,7 @@ func openEvents(transaction bool) func() func(time.Duration) time.Duration {
 					sent <- err
 					return
 				}
-				resp, err := handOver.Commit()
+				resp, err := handoff.Commit()
 				if err == nil {
 					token = resp.Header.Revision
 				}

@@ -28,21 +28,21 @@ func sizes(most int, measure func(name string, n int)) func() {
 // costs prints what f costs for each of n things: requests and operations of the clients, and
 // processor time of this process and of all members of etcd.
 func costs(what string, n int, clients func() []locker.Client, f func()) {
-	figures := func() (f [4]float64) {
+	sample := func() (f [4]float64) {
 		for _, c := range clients() {
 			s := c.Stats()
 			f[0] += float64(s.Requests)
 			f[1] += float64(s.Operations)
 		}
-		f[2] = float64(processorTime().Microseconds())
+		f[2] = float64(cpuTime().Microseconds())
 		seconds, err := etcdtest.Metric(ctx, "process_cpu_seconds_total", etcd.Endpoints...)
 		check(err)
 		f[3] = seconds * 1e6
 		return f
 	}
-	before, began := figures(), time.Now()
+	before, began := sample(), time.Now()
 	f()
-	took, after := time.Since(began), figures()
+	took, after := time.Since(began), sample()
 	cells := []string{what, fmt.Sprint(n), fmt.Sprintf("%.2f", took.Seconds())}
 	for i := range after {
 		cells = append(cells, fmt.Sprintf("%.3f", (after[i]-before[i])/float64(n)))
@@ -74,8 +74,8 @@ func rest() {
 }
 
 // until waits for a condition.
-func until(true func() bool) {
-	for !true() {
+func until(cond func() bool) {
+	for !cond() {
 		time.Sleep(10 * time.Millisecond)
 	}
 }

@@ -28,7 +28,7 @@ var (
 	bare       = way{"bare transactions", openBare}
 )
 
-var errTaken = errors.New("an uncontended lock was already held")
+var errHeld = errors.New("an uncontended lock was already held")
 
 func newLocker(etcd clientv3.Config) locker.Client {
 	c, err := locker.NewFromConfig(ctx, etcd, ttl)
@@ -44,7 +44,7 @@ func openLocker(acquire func(locker.Client, string) locker.Report) func(clientv3
 			return lock{
 				func() error {
 					if r = acquire(c, name); r.Msg != locker.Success {
-						return cmp.Or(r.Err, errTaken)
+						return cmp.Or(r.Err, errHeld)
 					}
 					return nil
 				},
@@ -66,7 +66,7 @@ func openBare(etcd clientv3.Config) func(string) lock {
 				return err
 			}
 			if token = resp.Header.Revision; !resp.Succeeded {
-				return errTaken
+				return errHeld
 			}
 			return nil
 		}

@@ -114,9 +114,9 @@ func (c *cluster) await(ctx context.Context, members ...*member) error {
 	for _, m := range members {
 		err := poll(ctx, func() (bool, error) {
 			if !m.running() {
-				return false, m.diedOf()
+				return false, m.exitError()
 			}
-			return m.answers(ctx), nil
+			return m.ready(ctx), nil
 		})
 		if err != nil {
 			return fmt.Errorf("member %s is not responding: %w", m.name, err)
@@ -129,15 +129,15 @@ func (c *cluster) await(ctx context.Context, members ...*member) error {
 // frozen nor isolated.
 func (c *cluster) leader(ctx context.Context) (leader int, err error) {
 	err = poll(ctx, func() (bool, error) {
-		var asked []*member
+		var candidates []*member
 		for i, m := range c.members {
 			if m.running() && !m.frozen && (c.fence == nil || !c.fence.out[i]) {
-				asked = append(asked, m)
+				candidates = append(candidates, m)
 			}
 		}
-		answers := statuses(ctx, asked)
+		results := statuses(ctx, candidates)
 		var term uint64
-		for _, a := range answers {
+		for _, a := range results {
 			if errors.Is(a.err, rpctypes.ErrUserEmpty) {
 				return false, a.err
 			}
@@ -211,9 +211,9 @@ func (c *cluster) close() error {
 }
 
 // poll calls ask until it returns true or an error, or until ctx ends.
-func poll(ctx context.Context, ask func() (bool, error)) error {
+func poll(ctx context.Context, cond func() (bool, error)) error {
 	for {
-		done, err := ask()
+		done, err := cond()
 		if done || err != nil {
 			return err
 		}

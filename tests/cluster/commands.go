@@ -46,7 +46,7 @@ func (c *cluster) do(ctx context.Context, line string) (map[string]any, error) {
 	case "kill":
 		return nil, each((*member).kill)
 	case "stop":
-		return nil, each(func(m *member) error { return m.end(ctx, syscall.SIGTERM) })
+		return nil, each(func(m *member) error { return m.terminate(ctx, syscall.SIGTERM) })
 	case "freeze":
 		return nil, each(func(m *member) error { return m.freeze(ctx) })
 	case "thaw":

@@ -49,7 +49,7 @@ func (f *fence) accept(front net.Listener, to int) {
 		}
 		from := -1
 		if f.members[to].pid.Load() != 0 { // the others dial a dead member all the time, and dialler takes long
-			from = dialler(conn, f.members)
+			from = dialedBy(conn, f.members)
 		}
 		if from >= 0 {
 			f.links[from][to].Serve(conn.(*net.TCPConn))

@@ -114,7 +114,7 @@ func run(opts options) error {
 	for err == nil {
 		select {
 		case line := <-lines:
-			err = out.Encode(obey(ctx, c, line))
+			err = out.Encode(execute(ctx, c, line))
 			continue
 		case <-ctx.Done():
 		}
@@ -123,8 +123,8 @@ func run(opts options) error {
 	return errors.Join(err, c.close())
 }
 
-// obey carries out one line, and returns the answer.
-func obey(ctx context.Context, c *cluster, line string) map[string]any {
+// execute carries out one line, and returns the answer.
+func execute(ctx context.Context, c *cluster, line string) map[string]any {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	result, err := c.do(ctx, line)

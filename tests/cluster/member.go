@@ -20,8 +20,8 @@ import (
 	"go.uber.org/zap"
 )
 
-// askTimeout bounds a request to one member, which may be frozen.
-const askTimeout = 500 * time.Millisecond
+// requestTimeout bounds a request to one member, which may be frozen.
+const requestTimeout = 500 * time.Millisecond
 
 var errAddressInUse = errors.New("address already in use")
 
@@ -108,8 +108,8 @@ func (m *member) running() bool {
 	}
 }
 
-// end sends a signal and waits until the process has ended.
-func (m *member) end(ctx context.Context, sig syscall.Signal) error {
+// terminate sends a signal and waits until the process has ended.
+func (m *member) terminate(ctx context.Context, sig syscall.Signal) error {
 	if err := m.cmd.Process.Signal(sig); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
 	}
@@ -122,10 +122,10 @@ func (m *member) end(ctx context.Context, sig syscall.Signal) error {
 }
 
 // kill needs no ctx, because the kernel always ends the process.
-func (m *member) kill() error { return m.end(context.Background(), syscall.SIGKILL) }
+func (m *member) kill() error { return m.terminate(context.Background(), syscall.SIGKILL) }
 
-// diedOf returns the reason for which a process has ended by itself.
-func (m *member) diedOf() error {
+// exitError returns the reason for which a process has ended by itself.
+func (m *member) exitError() error {
 	if bytes.Contains(m.logTail(), []byte(errAddressInUse.Error())) {
 		return errAddressInUse
 	}
@@ -140,14 +140,14 @@ func (m *member) logTail() []byte {
 	return log[max(0, len(log)-2000):]
 }
 
-// ask calls f with a client of this member alone.
-func (m *member) ask(ctx context.Context, f func(context.Context, *clientv3.Client) error) error {
+// withClient calls f with a client of this member alone.
+func (m *member) withClient(ctx context.Context, f func(context.Context, *clientv3.Client) error) error {
 	cli, err := clientv3.New(clientv3.Config{Endpoints: []string{"http://" + m.admin}, Logger: zap.NewNop()})
 	if err != nil {
 		return err
 	}
 	defer cli.Close()
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	return f(ctx, cli)
 }
@@ -160,7 +160,7 @@ func (m *member) replace(ctx context.Context, peerURL string, learner bool) erro
 	var removed, added bool
 	var last error
 	err := poll(ctx, func() (bool, error) {
-		last = m.ask(ctx, func(ctx context.Context, cli *clientv3.Client) error {
+		last = m.withClient(ctx, func(ctx context.Context, cli *clientv3.Client) error {
 			list, err := cli.MemberList(ctx)
 			if err != nil {
 				return err
@@ -188,9 +188,9 @@ func (m *member) replace(ctx context.Context, peerURL string, learner bool) erro
 	return nil
 }
 
-// answers reports whether the member answers and has a leader. If authentication is on, it reports
+// ready reports whether the member answers and has a leader. If authentication is on, it reports
 // only whether the member answers.
-func (m *member) answers(ctx context.Context) bool {
+func (m *member) ready(ctx context.Context) bool {
 	a := statuses(ctx, []*member{m})[0]
 	if a.err != nil {
 		return errors.Is(a.err, rpctypes.ErrUserEmpty)
@@ -198,25 +198,25 @@ func (m *member) answers(ctx context.Context) bool {
 	return a.status.Leader != 0
 }
 
-type answer struct {
+type statusResult struct {
 	member *member
 	status *clientv3.StatusResponse
 	err    error
 }
 
 // statuses requests the status of all members at the same time.
-func statuses(ctx context.Context, members []*member) []answer {
-	answers := make([]answer, len(members))
+func statuses(ctx context.Context, members []*member) []statusResult {
+	results := make([]statusResult, len(members))
 	var all sync.WaitGroup
 	for i, m := range members {
 		all.Go(func() {
-			answers[i].member = m
-			answers[i].err = m.ask(ctx, func(ctx context.Context, cli *clientv3.Client) (err error) {
-				answers[i].status, err = cli.Status(ctx, "http://"+m.admin)
+			results[i].member = m
+			results[i].err = m.withClient(ctx, func(ctx context.Context, cli *clientv3.Client) (err error) {
+				results[i].status, err = cli.Status(ctx, "http://"+m.admin)
 				return err
 			})
 		})
 	}
 	all.Wait()
-	return answers
+	return results
 }

@@ -54,9 +54,9 @@ func (m *member) signalThreads(ctx context.Context, sig syscall.Signal, stopped 
 	})
 }
 
-// dialler returns the index of the member that has opened an accepted connection, or -1. The
+// dialedBy returns the index of the member that has opened an accepted connection, or -1. The
 // kernel's table of connections names the socket, and the open files of a process name its sockets.
-func dialler(accepted net.Conn, members []*member) int {
+func dialedBy(accepted net.Conn, members []*member) int {
 	table, err := os.Open("/proc/net/tcp")
 	if err != nil {
 		return -1

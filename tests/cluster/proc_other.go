@@ -18,4 +18,4 @@ func (m *member) freeze(context.Context) error { return errLinuxOnly }
 
 func (m *member) thaw(context.Context) error { return errLinuxOnly }
 
-func dialler(net.Conn, []*member) int { return -1 }
+func dialedBy(net.Conn, []*member) int { return -1 }

@@ -24,7 +24,7 @@ func TestMain(m *testing.M) {
 }
 
 // However the command ends, its members end, too.
-func TestMembersEnd(t *testing.T) {
+func TestMembersExit(t *testing.T) {
 	for how, end := range map[string]func(cmd *exec.Cmd, closeInput func() error) error{
 		"end of input": func(_ *exec.Cmd, closeInput func() error) error { return closeInput() },
 		"SIGTERM":      func(cmd *exec.Cmd, _ func() error) error { return cmd.Process.Signal(syscall.SIGTERM) },
@@ -43,7 +43,7 @@ func TestMembersEnd(t *testing.T) {
 			require.True(t, running(started.PIDs[0]))
 			require.NoError(t, end(cmd, in.Close))
 			cmd.Wait()
-			etcdtest.Eventually(t, "the member has ended", func() bool { return !running(started.PIDs[0]) })
+			etcdtest.Eventually(t, "the member has exited", func() bool { return !running(started.PIDs[0]) })
 		})
 	}
 }

@@ -16,12 +16,12 @@ import (
 func TestDescendants(t *testing.T) {
 	t.Parallel()
 	for how, script := range map[string]string{
-		"timeout":               "timeout 1h sleep 300; true",
-		"setsid":                "setsid --wait sleep 300; true",
-		"a daemon":              "(setsid sleep 300 &); sleep 300",
-		"a daemon that is deaf": "(setsid sh -c 'trap \"\" TERM; while :; do sleep 0.05; done' &); sleep 300",
+		"timeout":                       "timeout 1h sleep 300; true",
+		"setsid":                        "setsid --wait sleep 300; true",
+		"a daemon":                      "(setsid sleep 300 &); sleep 300",
+		"a daemon that ignores SIGTERM": "(setsid sh -c 'trap \"\" TERM; while :; do sleep 0.05; done' &); sleep 300",
 	} {
-		for what, strike := range map[string]func(*testing.T, *process){
+		for what, fault := range map[string]func(*testing.T, *process){
 			"terminated":      func(t *testing.T, p *process) { require.NoError(t, p.Process.Signal(unix.SIGTERM)) },
 			"killed":          func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) },
 			"stopped":         func(t *testing.T, p *process) { require.NoError(t, p.Process.Signal(unix.SIGSTOP)) },
@@ -35,9 +35,9 @@ func TestDescendants(t *testing.T) {
 				p.network = n
 				etcdtest.ReceiveWithin(t, l.began, soon)
 				etcdtest.EventuallyWithin(t, soon, "a process has left the group", l.hasLeft)
-				beside := rival(t, name, l)
-				strike(t, p)
-				require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+				overlap := rival(t, name, l)
+				fault(t, p)
+				require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			})
 		}
 	}
@@ -89,8 +89,8 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 		status int
 		lives  bool
 	}{
-		"the command ends": {"exit 3", 3, true},
-		"the lock is lost": {`"$0" release -force "$1"; sleep 300`, 74, false},
+		"the command exits": {"exit 3", 3, true},
+		"the lock is lost":  {`"$0" release -force "$1"; sleep 300`, 74, false},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -113,7 +113,7 @@ func TestDescendants_Container(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "--pid", "--fork"}
 	if out, err := exec.Command("unshare", append(unshare, "true")...).CombinedOutput(); err != nil {
-		t.Skipf("no namespaces here: %v: %s", err, out)
+		t.Skipf("namespaces are unavailable: %v: %s", err, out)
 	}
 	p := launch(t, exec.Command("unshare", append(unshare, "--kill-child", "sh", "-c",
 		`("$0" run "$1" -- sh -c 'setsid sleep 300 & echo command over'; echo run over) & exec sleep 300`, program, etcdtest.NewName())...), machines)

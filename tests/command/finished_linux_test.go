@@ -18,13 +18,13 @@ import (
 func TestFinished(t *testing.T) {
 	t.Parallel()
 	for how, script := range map[string]string{
-		"a job in the background":   `(sleep 3; echo whole >"$0") &`,
-		"two jobs":                  `sleep 2 & (sleep 3; echo whole >"$0") &`,
-		"a process substitution":    `exec > >(text=$(cat); sleep 3; echo "$text" >"$0"); echo whole`,
-		"a group of its own":        `timeout 1h sh -c 'sleep 3; echo whole >"$0"' "$0" &`,
-		"a session of its own":      `(setsid --wait sh -c 'sleep 3; echo whole >"$0"' "$0"; true) &`,
-		"a failure of the command":  `(sleep 3; echo whole >"$0") & exit 3`,
-		"an output that is stopped": `(sleep 3; echo whole >"$0") & kill -STOP $!; (sleep 1; kill -CONT $!) &`,
+		"a background job":         `(sleep 3; echo whole >"$0") &`,
+		"two jobs":                 `sleep 2 & (sleep 3; echo whole >"$0") &`,
+		"a process substitution":   `exec > >(text=$(cat); sleep 3; echo "$text" >"$0"); echo whole`,
+		"a separate process group": `timeout 1h sh -c 'sleep 3; echo whole >"$0"' "$0" &`,
+		"a separate session":       `(setsid --wait sh -c 'sleep 3; echo whole >"$0"' "$0"; true) &`,
+		"a failed command":         `(sleep 3; echo whole >"$0") & exit 3`,
+		"a stopped job":            `(sleep 3; echo whole >"$0") & kill -STOP $!; (sleep 1; kill -CONT $!) &`,
 	} {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
@@ -54,7 +54,7 @@ func TestFinished_Endless(t *testing.T) {
 func TestFinished_Guarded(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
-		strike func(*process) error
+		fault  func(*process) error
 		status int
 	}{
 		"terminated":      {func(p *process) error { return p.Process.Signal(unix.SIGTERM) }, 128 + 15},
@@ -70,16 +70,16 @@ func TestFinished_Guarded(t *testing.T) {
 			p := start(t, n.Endpoints(), "run", "-ttl", "5s", "-every", "24h", name, "--", "sh", "-c", l.script()+"sleep 300 & exit 0")
 			p.network = n
 			etcdtest.ReceiveWithin(t, l.began, soon)
-			etcdtest.EventuallyWithin(t, soon, "the command has ended", func() bool { return unix.Kill(l.shell, 0) == unix.ESRCH })
-			beside := rival(t, name, l)
-			require.NoError(t, c.strike(p))
-			require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+			etcdtest.EventuallyWithin(t, soon, "the command has exited", func() bool { return unix.Kill(l.shell, 0) == unix.ESRCH })
+			overlap := rival(t, name, l)
+			require.NoError(t, c.fault(p))
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			if what == "stopped" {
 				require.NoError(t, p.Process.Signal(unix.SIGCONT))
 			}
 			require.Equal(t, c.status, p.status(t))
 			p = start(t, machines, "get", name+"/.once")
-			require.Equal(t, 1, p.status(t), "work that was cut off is not finished")
+			require.Equal(t, 1, p.status(t), "an interrupted run must not record its tick")
 		})
 	}
 }
@@ -93,20 +93,20 @@ func TestKilled_ByName(t *testing.T) {
 	start(t, machines, "run", name, "--", script)
 	etcdtest.ReceiveWithin(t, l.began, soon)
 	var named []int
-	etcdtest.EventuallyWithin(t, soon, "the script has started a process, and only the script and `locker run` have its name", func() bool {
+	etcdtest.EventuallyWithin(t, soon, "the script has started a child, and only the script and `locker run` match its name", func() bool {
 		if len(l.processes()) != 2 {
 			return false
 		}
 		named = withArgument(t, script) // the new process has the name, too, until it executes its program
 		return len(named) == 2
 	})
-	beside := rival(t, name, l)
+	overlap := rival(t, name, l)
 	for _, pid := range named {
 		if err := unix.Kill(pid, unix.SIGKILL); err != unix.ESRCH { // the end of one ends the other
 			require.NoError(t, err)
 		}
 	}
-	require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 }
 
 // withArgument returns the processes whose command line contains a text.
@@ -128,11 +128,11 @@ func withArgument(t *testing.T, text string) (pids []int) {
 func TestOnce_Outage(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
-		ttl    string
-		heals  bool
-		status int
-		says   string
-		again  string
+		ttl     string
+		heals   bool
+		status  int
+		message string
+		again   string
 	}{
 		"short": {"60s", true, 0, "", ""},
 		"long":  {"5s", false, 69, "sh succeeded, but the tick may not have been recorded, so it may run again: etcd is not responding", "runs\n"},
@@ -151,7 +151,7 @@ func TestOnce_Outage(t *testing.T) {
 				n.Heal()
 			}
 			require.Equal(t, c.status, p.status(t))
-			require.Contains(t, p.all(t), c.says)
+			require.Contains(t, p.all(t), c.message)
 			again := start(t, machines, "run", "-once", "2024-05-01", name, "--", "echo", "runs")
 			require.Zero(t, again.status(t))
 			require.Equal(t, c.again, again.all(t))

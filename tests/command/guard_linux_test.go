@@ -23,9 +23,9 @@ func TestGuard_Killed(t *testing.T) {
 			l, name := newLife(t), etcdtest.NewName()
 			p := start(t, machines, "run", name, "--", "sh", "-c", l.script()+"setsid sleep 300")
 			etcdtest.ReceiveWithin(t, l.began, soon)
-			beside := rival(t, name, l)
+			overlap := rival(t, name, l)
 			require.NoError(t, unix.Kill(guardOf(t, p), s))
-			require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			require.Equal(t, 70, p.status(t))
 			require.Contains(t, p.all(t), "its guard process died")
 		})
@@ -78,9 +78,9 @@ func TestGuard_Deadline(t *testing.T) {
 		prints    string
 		status    int
 	}{
-		"in time":         {[]int64{now.Nano() + int64(time.Hour)}, "begun\n", 5},
-		"in time at last": {[]int64{now.Nano(), now.Nano() + int64(time.Hour)}, "begun\n", 5},
-		"too late":        {[]int64{now.Nano(), 0}, "", 74},
+		"in time":          {[]int64{now.Nano() + int64(time.Hour)}, "begun\n", 5},
+		"extended in time": {[]int64{now.Nano(), now.Nano() + int64(time.Hour)}, "begun\n", 5},
+		"too late":         {[]int64{now.Nano(), 0}, "", 74},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()

@@ -33,14 +33,14 @@ func newHTTPSProxy(t *testing.T) (url string, hosts <-chan string) {
 		}
 		defer client.Close()
 		io.WriteString(client, "HTTP/1.1 200 Connection established\r\n\r\n")
-		var answering sync.WaitGroup
-		answering.Go(func() {
+		var copying sync.WaitGroup
+		copying.Go(func() {
 			io.Copy(client, etcd)
 			client.Close()
 		})
 		io.Copy(etcd, buffered)
 		etcd.Close()
-		answering.Wait()
+		copying.Wait()
 	}))
 	t.Cleanup(server.Close)
 	return server.URL, asked

@@ -17,7 +17,7 @@ import (
 // guardOf returns the process that guards the command of a `locker run`.
 func guardOf(t *testing.T, p *process) (pid int) {
 	t.Helper()
-	etcdtest.EventuallyWithin(t, soon, "there is a guard", func() bool {
+	etcdtest.EventuallyWithin(t, soon, "the guard has started", func() bool {
 		for _, child := range childrenOf(p) {
 			if cmdline, _ := os.ReadFile("/proc/" + child + "/cmdline"); strings.Contains(string(cmdline), "guard-of-run") {
 				pid, _ = strconv.Atoi(child)
@@ -33,14 +33,14 @@ func TestKilled(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
 		command func(*life) string
-		strike  func(*testing.T, *process)
+		fault   func(*testing.T, *process)
 	}{
 		"killed": {stubborn, func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) }},
 		"stopped": {stubborn, func(t *testing.T, p *process) {
 			require.NoError(t, p.Process.Signal(unix.SIGSTOP))
 		}},
 		// The kernel is left to end the command.
-		"killed, with a guard that hangs": {
+		"killed, with a hung guard": {
 			func(l *life) string { return l.script() + "exec sleep 300" },
 			func(t *testing.T, p *process) {
 				guard := guardOf(t, p)
@@ -50,7 +50,7 @@ func TestKilled(t *testing.T) {
 			},
 		},
 		// Here `locker run` itself has to end the command.
-		"deprived of the lease, with a guard that is gone": {stubborn, func(t *testing.T, p *process) {
+		"partitioned, with a dead guard": {stubborn, func(t *testing.T, p *process) {
 			require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
 			p.network.Swallow()
 		}},
@@ -62,9 +62,9 @@ func TestKilled(t *testing.T) {
 			p := start(t, n.Endpoints(), "run", "-ttl", "5s", name, "--", "sh", "-c", c.command(l))
 			p.network = n
 			etcdtest.ReceiveWithin(t, l.began, soon)
-			beside := rival(t, name, l)
-			c.strike(t, p)
-			require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+			overlap := rival(t, name, l)
+			c.fault(t, p)
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 		})
 	}
 }
@@ -74,8 +74,8 @@ func TestKilled(t *testing.T) {
 func TestKilled_Message(t *testing.T) {
 	t.Parallel()
 	for script, c := range map[string]struct {
-		status int
-		says   string
+		status  int
+		message string
 	}{
 		"kill -KILL $$": {128 + 9, "locker: sh was terminated by SIGKILL, possibly from the out-of-memory (OOM) killer\n"},
 		"kill -SEGV $$": {128 + 11, "locker: sh was terminated by SIGSEGV\n"},
@@ -85,12 +85,12 @@ func TestKilled_Message(t *testing.T) {
 	} {
 		p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", script)
 		require.Equal(t, c.status, p.status(t), script)
-		require.Equal(t, c.says, p.all(t), script)
+		require.Equal(t, c.message, p.all(t), script)
 	}
 	p := hold(t, etcdtest.NewName())
 	require.NoError(t, p.Process.Signal(unix.SIGQUIT))
 	require.Equal(t, 128+3, p.status(t))
-	require.Equal(t, "ready\n", p.all(t), "a signal that was passed on")
+	require.Equal(t, "ready\n", p.all(t), "a forwarded signal must not be reported")
 
 	p = hold(t, etcdtest.NewName())
 	require.NoError(t, p.Process.Kill())
@@ -139,7 +139,7 @@ func awaitChildren(t *testing.T, p *process, n int) {
 	for len(childrenOf(p)) < n {
 		select {
 		case <-p.ended:
-			require.FailNow(t, "it has ended")
+			require.FailNow(t, "the process exited before starting its children")
 		case <-time.After(100 * time.Microsecond):
 		}
 	}

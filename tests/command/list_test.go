@@ -83,7 +83,7 @@ func TestList_Similar(t *testing.T) {
 		require.Contains(t, onScreen(t, "list", part), full, part)
 		p := start(t, machines, "list", part)
 		require.Zero(t, p.status(t))
-		require.Equal(t, 1, strings.Count(p.all(t), "\n"), "a script gets the head of the table only")
+		require.Equal(t, 1, strings.Count(p.all(t), "\n"), "a script must get only the table header")
 	}
 	require.Contains(t, onScreen(t, "get", "nightly-backup $(id)"), "not found; similar names: "+full)
 	hold(t, name+"-x/1", name+"-x/2", name+"-x/3", name+"-x/4", name+"-x/5", name+"-x/6")
@@ -92,7 +92,7 @@ func TestList_Similar(t *testing.T) {
 }
 
 // The list says that a holder has not renewed its lease for long.
-func TestList_Silent(t *testing.T) {
+func TestList_Unresponsive(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	etcd := etcdtest.Connect(t, machines)

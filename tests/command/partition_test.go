@@ -40,11 +40,11 @@ func TestPartition(t *testing.T) {
 		t.Cleanup(func() { unix.Kill(-e.Process.Pid, unix.SIGKILL) })
 		etcdtest.ReceiveWithin(t, ours.began, soon)
 		etcdtest.ReceiveWithin(t, theirs.began, soon)
-		beside := rival(t, name, ours)
+		overlap := rival(t, name, ours)
 		running.Go(func() { // at moments all over three renewal intervals
 			time.Sleep(ttl * time.Duration(i) / trials)
-			strike := etcdtest.Partitions[[]string{"both ways", "responses delivered late", "slow responses, then none"}[i%3]]
-			strike(n, ttl)
+			fault := etcdtest.Partitions[[]string{"both ways", "responses delivered late", "slow responses, then none"}[i%3]]
+			fault(n, ttl)
 		})
 		running.Go(func() {
 			ctx, cancel := context.WithTimeout(t.Context(), soon)
@@ -55,8 +55,8 @@ func TestPartition(t *testing.T) {
 		})
 		running.Go(func() {
 			select {
-			case executes := <-beside:
-				assert.False(t, executes, "the command runs, and another has the lock")
+			case executes := <-overlap:
+				assert.False(t, executes, "the command was still running when another client acquired the lock")
 			case <-time.After(soon):
 				assert.Fail(t, "no other client got the lock")
 			}
@@ -64,8 +64,8 @@ func TestPartition(t *testing.T) {
 		})
 	}
 	running.Wait()
-	t.Logf("etcdctl lock: the command ran beside the next holder in %d of %d", both.Load(), trials)
-	require.NotZero(t, both.Load(), "these trials show nothing")
+	t.Logf("etcdctl lock: the command overlapped with the next holder in %d of %d trials", both.Load(), trials)
+	require.NotZero(t, both.Load(), "etcdctl lock never overlapped, so these faults prove nothing")
 }
 
 // SIGTERM comes in time for a command that needs all of the grace.
@@ -76,9 +76,9 @@ func TestPartition_Grace(t *testing.T) {
 	p := start(t, n.Endpoints(), "run", "-ttl", "6s", "-grace", "2s", name, "--", "sh", "-c",
 		l.script()+"trap 'sleep 1.2; echo stopped in order; exit 0' TERM; while :; do sleep 0.05; done")
 	etcdtest.ReceiveWithin(t, l.began, soon)
-	beside := rival(t, name, l)
+	overlap := rival(t, name, l)
 	n.Swallow()
-	require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 	require.Equal(t, 74, p.status(t))
 	require.Contains(t, p.all(t), "stopped in order")
 }

@@ -28,7 +28,7 @@ func TestPassword_Changed(t *testing.T) {
 
 // If a user has no right to the key of the last tick, the error names it, before or after the
 // command. The right to that key is enough for a job.
-func TestPassword_RightToTick(t *testing.T) {
+func TestPassword_TickPermissions(t *testing.T) {
 	t.Parallel()
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
 	etcd, ctx := etcdtest.Connect(t, endpoints), t.Context()

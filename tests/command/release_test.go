@@ -31,7 +31,7 @@ func TestRelease_Interrupted(t *testing.T) {
 	require.NoError(t, err)
 	defer c.Close()
 	require.NoError(t, c.LockWait(t.Context(), name, "next", nil).Err)
-	require.Less(t, time.Since(began), 14*time.Second, "a lease of `locker release` lasts for longer")
+	require.Less(t, time.Since(began), 14*time.Second, "the lock stayed held by the lease of `locker release`")
 	require.Equal(t, 130, p.status(t))
 	require.Contains(t, p.all(t), "it was taken away")
 }
@@ -50,7 +50,7 @@ func TestRelease_InterruptedTwice(t *testing.T) {
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
 	p.awaitOutput(t, "press Ctrl-C again to exit now, which keeps the lock held for longer")
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
-	require.Equal(t, -1, p.status(t), "the signal has ended it")
+	require.Equal(t, -1, p.status(t), "the second SIGINT must kill the process")
 }
 
 // A holder that has noticed its loss has a second to end its work. Then the lock becomes free.
@@ -98,9 +98,9 @@ func TestRelease_Token(t *testing.T) {
 	name := etcdtest.NewName() + " $(id)"
 	p := hold(t, "-ttl", "3", name)
 	command := func() string {
-		refused := start(t, machines, "release", name)
-		require.Equal(t, 64, refused.status(t))
-		_, command, _ := strings.Cut(refused.all(t), "-force: locker ")
+		rejected := start(t, machines, "release", name)
+		require.Equal(t, 64, rejected.status(t))
+		_, command, _ := strings.Cut(rejected.all(t), "-force: locker ")
 		return command
 	}
 	old := command()
@@ -113,9 +113,9 @@ func TestRelease_Token(t *testing.T) {
 	late := release(old)
 	require.Equal(t, 75, late.status(t))
 	require.Contains(t, late.all(t), "was not released because its holder has changed")
-	taken := release(command())
-	require.Zero(t, taken.status(t))
-	require.NotContains(t, taken.all(t), "SIGKILL")
+	forced := release(command())
+	require.Zero(t, forced.status(t))
+	require.NotContains(t, forced.all(t), "SIGKILL")
 	require.Equal(t, 74, next.status(t))
 }
 

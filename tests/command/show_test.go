@@ -19,7 +19,7 @@ import (
 // awaitList waits until `locker list -json` of a name prints a text.
 func awaitList(t *testing.T, name, text string) {
 	t.Helper()
-	etcdtest.EventuallyWithin(t, soon, "the list has "+text, func() bool {
+	etcdtest.EventuallyWithin(t, soon, "the list contains "+text, func() bool {
 		p := start(t, machines, "list", "-json", name)
 		return p.status(t) == 0 && strings.Contains(p.all(t), text)
 	})
@@ -39,9 +39,9 @@ func TestRelease_WithoutLease(t *testing.T) {
 	awaitList(t, name, `"value":"by hand"`)
 	awaitList(t, name, `"waiters":[{"value":"waiter"`)
 	awaitList(t, name[:len(name)-1], `"plain":true`)
-	taken := start(t, machines, "release", "-force", name)
-	require.Zero(t, taken.status(t))
-	require.Contains(t, taken.all(t), "a key without a lease, with the value by hand; it was deleted")
+	forced := start(t, machines, "release", "-force", name)
+	require.Zero(t, forced.status(t))
+	require.Contains(t, forced.all(t), "a key without a lease, with the value by hand; it was deleted")
 	require.Zero(t, waiter.status(t))
 	require.Zero(t, start(t, machines, "run", "-try", name, "--", "true").status(t))
 }
@@ -49,7 +49,7 @@ func TestRelease_WithoutLease(t *testing.T) {
 // The job of the old holder has ended before another client gets the lock that was taken away.
 func TestRelease_NoOverlap(t *testing.T) {
 	t.Parallel()
-	for what, strike := range map[string]func(etcdtest.Network){
+	for what, fault := range map[string]func(etcdtest.Network){
 		"connected":   func(etcdtest.Network) {},
 		"partitioned": func(n etcdtest.Network) { n.Swallow() },
 	} {
@@ -58,11 +58,11 @@ func TestRelease_NoOverlap(t *testing.T) {
 			n, l, name := etcdtest.NewNetwork(t, machines), newLife(t), etcdtest.NewName()
 			p := start(t, n.Endpoints(), "run", "-ttl", "6s", name, "--", "sh", "-c", stubborn(l))
 			etcdtest.ReceiveWithin(t, l.began, soon)
-			beside := rival(t, name, l)
+			overlap := rival(t, name, l)
 			awaitList(t, name, `"waiters":[{"value":"rival"`)
-			strike(n)
+			fault(n)
 			require.Zero(t, start(t, machines, "release", "-force", name).status(t))
-			require.False(t, etcdtest.ReceiveWithin(t, beside, soon))
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			require.Equal(t, 74, p.status(t))
 		})
 	}
@@ -80,9 +80,9 @@ func TestRelease_NoSpace(t *testing.T) {
 	require.NoError(t, err)
 	_, err = maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: members.Members[0].ID})
 	require.NoError(t, err)
-	taken := start(t, endpoints, "release", "-force", "job")
-	require.Zero(t, taken.status(t))
-	require.Contains(t, taken.all(t), "it was taken away")
+	forced := start(t, endpoints, "release", "-force", "job")
+	require.Zero(t, forced.status(t))
+	require.Contains(t, forced.all(t), "it was taken away")
 	require.False(t, l.executes(), "release returns after the holder has noticed the loss")
 	require.Equal(t, 74, p.status(t))
 	require.Equal(t, 1, start(t, endpoints, "get", "job").status(t))
@@ -191,12 +191,12 @@ func TestListGetWatchRelease(t *testing.T) {
 	require.Contains(t, list.all(t), "HOLDER")
 	require.NotContains(t, list.all(t), "\x1b")
 
-	refused := start(t, machines, "release", name)
-	require.Equal(t, 64, refused.status(t))
-	require.Contains(t, refused.all(t), "with 1 waiting; to release it, rerun with -force")
-	taken := start(t, machines, "release", "-force", name)
-	require.Zero(t, taken.status(t))
-	require.Contains(t, taken.all(t), "lien")
+	rejected := start(t, machines, "release", name)
+	require.Equal(t, 64, rejected.status(t))
+	require.Contains(t, rejected.all(t), "with 1 waiting; to release it, rerun with -force")
+	forced := start(t, machines, "release", "-force", name)
+	require.Zero(t, forced.status(t))
+	require.Contains(t, forced.all(t), "lien")
 	watching.awaitOutput(t, `"value":"locker release on `)
 	require.Zero(t, next.status(t))
 	require.Equal(t, 74, p.status(t)) // its command ignores SIGTERM, and is killed as soon as the deletion is seen

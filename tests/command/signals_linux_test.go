@@ -19,7 +19,7 @@ import (
 
 func (p *process) awaitOutput(t *testing.T, text string) {
 	t.Helper()
-	etcdtest.EventuallyWithin(t, soon, "it prints "+text, func() bool { return strings.Contains(p.output.String(), text) })
+	etcdtest.EventuallyWithin(t, soon, "the process prints "+text, func() bool { return strings.Contains(p.output.String(), text) })
 }
 
 // Signals go to the command and to all that it has started in its group. The guard survives signals
@@ -99,15 +99,15 @@ func TestTerminal(t *testing.T) {
 
 // Ctrl-C ends a script, and not only the step that runs under a lock or waits for one. Elsewhere
 // than on a terminal the status says it.
-func TestTerminal_ScriptEnds(t *testing.T) {
+func TestTerminal_AbortsScript(t *testing.T) {
 	t.Parallel()
-	taken := etcdtest.NewName()
-	hold(t, "-value", "first", taken)
-	for name, ready := range map[string]string{etcdtest.NewName(): "ready", taken: "held by first"} {
+	busy := etcdtest.NewName()
+	hold(t, "-value", "first", busy)
+	for name, ready := range map[string]string{etcdtest.NewName(): "ready", busy: "held by first"} {
 		p, write := onTerminal(t, `"$0" run "$1" -- sh -c 'echo ready; exec sleep 300'; echo "next step"`, program, name)
 		p.awaitOutput(t, ready)
 		write("\x03")
-		require.Equal(t, -1, p.status(t), "a signal has ended the shell")
+		require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
 		require.NotContains(t, p.all(t), "next step")
 	}
 	p := hold(t, etcdtest.NewName())
@@ -125,7 +125,7 @@ func TestTerminal_Status130(t *testing.T) {
 }
 
 // Ctrl-C goes to the command only. Even then `locker run` does not wait for a silent etcd.
-func TestTerminal_Silence(t *testing.T) {
+func TestTerminal_Unresponsive(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
 	p, write := onTerminal(t, `ETCDCTL_ENDPOINTS="$2" "$0" run -ttl 60 "$1" -- sh -c 'echo ready; exec sleep 300'`, program, etcdtest.NewName(), strings.Join(n.Endpoints(), ","))
@@ -179,7 +179,7 @@ func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
 }
 
 // A command that asks its terminal, whatever standard input is, gets it.
-func TestTerminal_Asked(t *testing.T) {
+func TestTerminal_DevTTY(t *testing.T) {
 	t.Parallel()
 	p, write := onTerminal(t, `"$0" run "$1" -- sh -c 'read line </dev/tty; echo "command read $line"' </dev/null
 		read line; echo "shell read $line"`, program, etcdtest.NewName())
@@ -203,7 +203,7 @@ func TestTerminal_Foreground(t *testing.T) {
 	_, text, _ := strings.Cut(p.output.String(), "process ")
 	_, err := fmt.Sscan(text, &pid)
 	require.NoError(t, err)
-	etcdtest.EventuallyWithin(t, soon, "it is stopped", func() bool {
+	etcdtest.EventuallyWithin(t, soon, "the command is stopped", func() bool {
 		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 		return strings.Contains(string(stat), ") T ")
 	})

@@ -39,7 +39,7 @@ func TestStart_EmptyImage(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "chroot"}
 	if out, err := exec.Command("unshare", append(unshare, "/", "true")...).CombinedOutput(); err != nil {
-		t.Skipf("no namespaces here: %v: %s", err, out)
+		t.Skipf("namespaces are unavailable: %v: %s", err, out)
 	}
 	run := []string{filepath.Dir(copyProgram(t)), "/locker", "run", etcdtest.NewName(), "--", "/locker", "version"}
 	p := launch(t, exec.Command("unshare", append(unshare, run...)...), machines)
@@ -52,7 +52,7 @@ func TestStart_Namespace(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "--pid", "--fork"}
 	if out, err := exec.Command("unshare", append(unshare, "true")...).CombinedOutput(); err != nil {
-		t.Skipf("no namespaces here: %v: %s", err, out)
+		t.Skipf("namespaces are unavailable: %v: %s", err, out)
 	}
 	p := launch(t, exec.Command("unshare", append(unshare, program, "run", etcdtest.NewName(), "--", "true")...), machines)
 	require.Zero(t, p.status(t))
@@ -81,7 +81,7 @@ func TestStart_NoProc(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "--mount", "sh", "-c"}
 	if out, err := exec.Command("unshare", append(unshare, "mount -t tmpfs none /proc")...).CombinedOutput(); err != nil {
-		t.Skipf("no namespaces here: %v: %s", err, out)
+		t.Skipf("namespaces are unavailable: %v: %s", err, out)
 	}
 	p := launch(t, exec.Command("unshare", append(unshare, `mount -t tmpfs none /proc; exec "$0" run "$1" -- sh -c 'sleep 300 & echo runs; kill -KILL $$'`,
 		program, etcdtest.NewName())...), machines)
@@ -111,8 +111,8 @@ func TestStart_NotExecutable(t *testing.T) {
 	name := etcdtest.NewName()
 	hold(t, name)
 	for command, want := range map[string]struct {
-		status int
-		says   string
+		status  int
+		message string
 	}{
 		executable(t, "#!/no/such/interpreter -x\n"): {127, "bad interpreter: /no/such/interpreter: "},
 		executable(t, "#!/bin/sh\r\necho hi\r\n"):    {127, `bad interpreter: "/bin/sh\r": script has Windows (CRLF) line endings`},
@@ -123,7 +123,7 @@ func TestStart_NotExecutable(t *testing.T) {
 	} {
 		p := start(t, machines, "run", name, "--", command)
 		require.Equal(t, want.status, p.status(t), command)
-		require.Contains(t, p.all(t), want.says)
+		require.Contains(t, p.all(t), want.message)
 	}
 }
 

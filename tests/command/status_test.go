@@ -16,27 +16,27 @@ func TestStatus(t *testing.T) {
 	t.Parallel()
 	closed := etcdtest.Refused(t)
 	nowhere := []string{"http://" + closed}
-	taken := etcdtest.NewName()
-	hold(t, "-value", "the holder", taken)
+	busy := etcdtest.NewName()
+	hold(t, "-value", "the holder", busy)
 	web := httptest.NewServer(http.NotFoundHandler())
 	t.Cleanup(web.Close)
 	for what, c := range map[string]struct {
 		endpoints []string
 		args      string // NAME: one that no other test uses
 		status    int
-		says      string
+		message   string
 	}{
 		"success":            {machines, "run NAME -- true", 0, ""},
-		"the command's":      {machines, "run NAME -- sh -c 'exit 37'", 37, ""},
+		"command fails":      {machines, "run NAME -- sh -c 'exit 37'", 37, ""},
 		"killed":             {machines, "run NAME -- sh -c 'kill -KILL $$'", 128 + 9, ""},
-		"tried":              {machines, "run -try " + taken + " -- true", 75, "held by the holder"},
-		"waited":             {machines, "run -wait 5s " + taken + " -- true", 75, `held by "the holder"`},
-		"one of two":         {machines, "run -try NAME " + taken + " -- true", 75, "held by the holder"},
+		"tried":              {machines, "run -try " + busy + " -- true", 75, "held by the holder"},
+		"waited":             {machines, "run -wait 5s " + busy + " -- true", 75, `held by "the holder"`},
+		"one of two":         {machines, "run -try NAME " + busy + " -- true", 75, "held by the holder"},
 		"not found":          {machines, "run NAME -- no-such-command", 127, "no-such-command"},
 		"not executable":     {machines, "run NAME -- /dev/null", 126, "/dev/null"},
 		"unreachable":        {nowhere, "--command-timeout 1s run NAME -- true", 69, "is not responding at http://" + closed},
-		"out of time":        {nowhere, "--command-timeout 1h run -wait 100ms NAME -- true", 69, "is not responding"},
-		"user out of time":   {nowhere, "--user a:b --dial-timeout 1h --command-timeout 1h run -wait 100ms NAME -- true", 69, "is not responding"},
+		"timeout":            {nowhere, "--command-timeout 1h run -wait 100ms NAME -- true", 69, "is not responding"},
+		"user, timeout":      {nowhere, "--user a:b --dial-timeout 1h --command-timeout 1h run -wait 100ms NAME -- true", 69, "is not responding"},
 		"a web server":       {[]string{web.URL}, "--command-timeout 1s run NAME -- true", 69, "found a web server instead of etcd at " + web.URL},
 		"refused":            {nowhere, "run -wait 3s NAME -- true", 69, "connection refused"},
 		"user, port closed":  {nowhere, "--user a:b run -wait 3s NAME -- true", 69, "connection refused"},
@@ -57,7 +57,7 @@ func TestStatus(t *testing.T) {
 		"no certificate":     {machines, "--cacert /nonexistent list", 64, "/nonexistent"},
 		"no password":        {machines, "--user somebody list", 64, "password"},
 		"free lock":          {machines, "get NAME", 1, "not found"},
-		"nothing to take":    {machines, "release -force NAME", 1, "is free"},
+		"nothing to release": {machines, "release -force NAME", 1, "is free"},
 		"help":               {nil, "help", 0, "EXIT STATUS"},
 		"help run":           {nil, "run -h", 0, "LOCKER_TOKEN"},
 	} {
@@ -66,7 +66,7 @@ func TestStatus(t *testing.T) {
 			line := strings.ReplaceAll(c.args, "NAME", etcdtest.NewName())
 			p := launch(t, exec.Command("sh", "-c", `exec "$0" `+line, program), c.endpoints)
 			require.Equal(t, c.status, p.status(t))
-			require.Contains(t, p.all(t), c.says)
+			require.Contains(t, p.all(t), c.message)
 		})
 	}
 }

@@ -13,10 +13,10 @@ import (
 // interruption of the network.
 func TestTLS_Renewed(t *testing.T) {
 	t.Parallel()
-	authority, foreign := certs.NewAuthority(t), certs.NewAuthority(t)
-	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: authority.ServerFlags(t)})
+	ca, foreign := certs.NewAuthority(t), certs.NewAuthority(t)
+	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: ca.ServerFlags(t)})
 	n, dir, l := etcdtest.NewNetwork(t, cluster.Endpoints()), t.TempDir(), newLife(t)
-	files := authority.IssueFiles(t, dir, "client")
+	files := ca.IssueFiles(t, dir, "client")
 	p := start(t, n.Endpoints(), "--cacert", files.CA, "--cert", files.Cert, "--key", files.Key, "run", "-ttl", "5s", "job", "--",
 		"sh", "-c", l.script()+"sleep 300")
 	etcdtest.ReceiveWithin(t, l.began, soon)

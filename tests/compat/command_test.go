@@ -26,11 +26,11 @@ var shortLease = regexp.MustCompile(`\b[0-9a-f]{12,15}\b`)
 // The command locker takes every flag that the released one takes, and scripts get the same output
 // and exit status from both.
 func TestCommand(t *testing.T) {
-	before, today := build(t, checkout(t, released), "./cmd/locker"), build(t, root(t), "./cmd/locker")
+	before, current := build(t, checkout(t, released), "./cmd/locker"), build(t, root(t), "./cmd/locker")
 	for _, name := range []string{"run", "list", "watch", "get", "release"} {
 		flags := flagOfHelp.FindAllString(outcome(t, before, "help "+name), -1)
 		require.NotEmpty(t, flags)
-		assert.Subset(t, flagOfHelp.FindAllString(outcome(t, today, "help "+name), -1), flags, name)
+		assert.Subset(t, flagOfHelp.FindAllString(outcome(t, current, "help "+name), -1), flags, name)
 	}
 
 	client, err := locker.New(machines, 5, 60, t.Context())
@@ -66,7 +66,7 @@ func TestCommand(t *testing.T) {
 		"no-such-command",
 	} {
 		args = strings.NewReplacer("FREE", etcdtest.NewName(), "HELD", held, "UNRESPONSIVE", unresponsive.Addr().String()).Replace(args)
-		old, now := outcome(t, before, args), outcome(t, today, args)
+		old, now := outcome(t, before, args), outcome(t, current, args)
 		if lease := shortLease.FindString(old); lease != "" {
 			zeros := strings.Repeat("0", 16-len(lease))
 			old = strings.NewReplacer(lease, zeros+lease, "LEASE", "LEASE"+strings.Repeat(" ", len(zeros))).Replace(old)

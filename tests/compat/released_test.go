@@ -34,7 +34,7 @@ var changed = map[string]map[string]string{released: {
 }, latest: {
 	"TestSchedule_Changed": "Changing the schedule no longer triggers a run.",
 	"TestShare_FnPanics":   "It calls runtime.Goexit in place of a panic, and that counts as a return.",
-	"TestReport_JSON":      "The error of a wait behind another goroutine of the client names the holder.",
+	"TestReport_JSON":      "A failed wait behind another goroutine of the same client now names the holder.",
 
 	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
 }}
@@ -76,10 +76,10 @@ func TestReleasedTests(t *testing.T) {
 // what they need, in place of today's tests of package locker.
 func overlay(t *testing.T, commit string, patterns []string) (file string) {
 	t.Helper()
-	before, today, helpers := checkout(t, commit), root(t), "internal/etcdtest/*.go"
+	before, current, helpers := checkout(t, commit), root(t), "internal/etcdtest/*.go"
 	replace := map[string]string{} // "" hides a file
 	for _, pattern := range []string{"*_test.go", helpers} {
-		files, err := filepath.Glob(filepath.Join(today, pattern))
+		files, err := filepath.Glob(filepath.Join(current, pattern))
 		require.NoError(t, err)
 		for _, file := range files {
 			replace[file] = ""
@@ -91,7 +91,7 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 		require.NotEmpty(t, files, pattern)
 		for _, file := range files {
 			name := strings.Replace(strings.TrimPrefix(file, before), "tests/peers", "tests/compat/peers", 1) // today another module has that folder
-			replace[today+name] = withCurrentWording(t, file)
+			replace[current+name] = withCurrentWording(t, file)
 		}
 	}
 	text, err := json.Marshal(map[string]any{"Replace": replace})

@@ -104,7 +104,7 @@ func run(ctx context.Context, endpoints []string) (err error) {
 	d.say("clients A and B are connected to etcd at %s", strings.Join(d.endpoints, ", "))
 
 	for _, scene := range []func(context.Context) error{
-		d.takenAndRefused, d.givenBack, d.handedOver, d.holderKilled, d.memberKilled, d.tokensGrew, d.nothingLeft,
+		d.mutualExclusion, d.release, d.handoff, d.holderKilled, d.memberKilled, d.tokensIncrease, d.nothingLeft,
 	} {
 		if err := scene(ctx); err != nil {
 			return fmt.Errorf("after %.1f s: %w", time.Since(d.began).Seconds(), err)

@@ -12,21 +12,21 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-func (d *demo) takenAndRefused(context.Context) error {
+func (d *demo) mutualExclusion(context.Context) error {
 	scene("Mutual exclusion: only one client holds a lock at a time")
 	name := d.prefix + "orders"
-	if _, err := d.takes("A", d.a, name, nil); err != nil {
+	if _, err := d.acquire("A", d.a, name, nil); err != nil {
 		return err
 	}
-	if err := d.refused("B", d.b, name); err != nil {
+	if err := d.contend("B", d.b, name); err != nil {
 		return err
 	}
 	d.say("locks are not reentrant, so even A cannot acquire it a second time")
-	return d.refused("A", d.a, name)
+	return d.contend("A", d.a, name)
 }
 
-// givenBack expects that A holds the lock.
-func (d *demo) givenBack(ctx context.Context) error {
+// release expects that A holds the lock.
+func (d *demo) release(ctx context.Context) error {
 	scene("Watch: B watches the lock while A releases it in three different ways")
 	name := d.prefix + "orders"
 	values, stop, ended := make(chan string), make(chan bool), make(chan error, 1)
@@ -70,7 +70,7 @@ func (d *demo) givenBack(ctx context.Context) error {
 		quit := make(chan bool)
 		if i > 0 {
 			began := time.Now()
-			if _, err := d.takes("A", d.a, name, quit); err != nil {
+			if _, err := d.acquire("A", d.a, name, quit); err != nil {
 				return err
 			}
 			if err := sees("A", began); err != nil {
@@ -90,10 +90,10 @@ func (d *demo) givenBack(ctx context.Context) error {
 	return <-ended
 }
 
-func (d *demo) handedOver(ctx context.Context) error {
+func (d *demo) handoff(ctx context.Context) error {
 	scene("Handoff and fencing: B waits for the lock, and A can no longer use its token")
 	name := d.prefix + "orders"
-	old, err := d.takes("A", d.a, name, nil)
+	old, err := d.acquire("A", d.a, name, nil)
 	if err != nil {
 		return err
 	}
@@ -112,7 +112,7 @@ func (d *demo) handedOver(ctx context.Context) error {
 	}
 	report := <-reports
 	if report.Msg != locker.Success {
-		return fmt.Errorf("client B did not acquire the lock: %s", told(report))
+		return fmt.Errorf("client B did not acquire the lock: %s", describe(report))
 	}
 	d.tokens = append(d.tokens, report.Token)
 	d.say("A calls Unlock, which hands the lock to B with fencing token %d (%s)", report.Token, took(began))
@@ -152,7 +152,7 @@ func (d *demo) holderKilled(ctx context.Context) error {
 		return err
 	}
 	d.say("process %d acquires the lock with fencing token %d and a TTL of %s", holder.Process.Pid, token, granted)
-	if err := d.refused("B", d.b, name); err != nil {
+	if err := d.contend("B", d.b, name); err != nil {
 		return err
 	}
 	began := time.Now()
@@ -160,7 +160,7 @@ func (d *demo) holderKilled(ctx context.Context) error {
 	d.say("process %d is killed with SIGKILL, and B calls LockWait", holder.Process.Pid)
 	report := d.b.LockWait(ctx, name, "B", nil)
 	if report.Msg != locker.Success {
-		return fmt.Errorf("client B did not acquire the killed process's lock: %s", told(report))
+		return fmt.Errorf("client B did not acquire the killed process's lock: %s", describe(report))
 	}
 	waited := time.Since(began)
 	if waited > granted+2*time.Second {
@@ -194,7 +194,7 @@ func (d *demo) memberKilled(ctx context.Context) error {
 	}
 	scene("etcd failover: a lock survives the loss of the etcd leader")
 	name := d.prefix + "orders"
-	report, err := d.takes("A", d.a, name, nil)
+	report, err := d.acquire("A", d.a, name, nil)
 	if err != nil {
 		return err
 	}
@@ -217,20 +217,20 @@ func (d *demo) memberKilled(ctx context.Context) error {
 		return errors.New("client A lost the lock")
 	}
 	d.say("A still holds the lock with fencing token %d", report.Token)
-	if err := d.refused("B", d.b, name); err != nil {
+	if err := d.contend("B", d.b, name); err != nil {
 		return err
 	}
 	if err := d.a.Unlock(name, nil); err != nil {
 		return err
 	}
 	d.say("A calls Unlock")
-	if _, err := d.takes("B", d.b, name, nil); err != nil {
+	if _, err := d.acquire("B", d.b, name, nil); err != nil {
 		return err
 	}
 	return d.b.Unlock(name, nil)
 }
 
-func (d *demo) tokensGrew(context.Context) error {
+func (d *demo) tokensIncrease(context.Context) error {
 	scene("Fencing tokens: every acquisition got a higher token than the previous one")
 	for i, token := range d.tokens[1:] {
 		if token <= d.tokens[i] {
@@ -257,37 +257,39 @@ func (d *demo) nothingLeft(ctx context.Context) error {
 	return nil
 }
 
-// takes acquires a free lock.
-func (d *demo) takes(who string, client locker.Client, name string, quit <-chan bool) (locker.Report, error) {
+// acquire acquires a free lock.
+func (d *demo) acquire(who string, client locker.Client, name string, quit <-chan bool) (locker.Report, error) {
 	began := time.Now()
 	report := client.Lock(name, who, quit)
 	if report.Msg != locker.Success || report.Err != nil || !report.Held() {
-		return report, fmt.Errorf("%s failed to acquire a free lock: %s", who, told(report))
+		return report, fmt.Errorf("%s failed to acquire a free lock: %s", who, describe(report))
 	}
 	d.tokens = append(d.tokens, report.Token)
 	d.say("%s calls Lock and acquires the lock with fencing token %d (%s)", who, report.Token, took(began))
 	return report, nil
 }
 
-// refused checks that Lock fails without an error when the lock is already held.
-func (d *demo) refused(who string, client locker.Client, name string) error {
+// contend checks that Lock fails without an error when the lock is already held.
+func (d *demo) contend(who string, client locker.Client, name string) error {
 	began := time.Now()
 	report := client.Lock(name, who, nil)
 	if report.Msg != locker.Fail || report.Err != nil {
-		return fmt.Errorf("%s should have found the lock already held: %s", who, told(report))
+		return fmt.Errorf("%s should have found the lock already held: %s", who, describe(report))
 	}
-	d.say("%s calls Lock, but the lock is already held: %s (%s)", who, told(report), took(began))
+	d.say("%s calls Lock, but the lock is already held: %s (%s)", who, describe(report), took(began))
 	return nil
 }
 
 // free checks that a lock is free.
 func (d *demo) free(name string) error {
 	if report := d.b.Inspect(name); report.Msg != locker.Success || report.Err != nil {
-		return fmt.Errorf("the lock should be free: %s", told(report))
+		return fmt.Errorf("the lock should be free: %s", describe(report))
 	}
 	return nil
 }
 
-func told(report locker.Report) string { return fmt.Sprintf("Msg=%s, Err=%v", report.Msg, report.Err) }
+func describe(report locker.Report) string {
+	return fmt.Sprintf("Msg=%s, Err=%v", report.Msg, report.Err)
+}
 
 func took(since time.Time) time.Duration { return time.Since(since).Round(time.Microsecond) }

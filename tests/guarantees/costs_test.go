@@ -24,16 +24,16 @@ func TestMemoryOfHeldLocks(t *testing.T) {
 		"with a quit channel": {func() chan bool { return make(chan bool) }, 7000},
 	} {
 		t.Run(kind, func(t *testing.T) {
-			const locks, atOnce = 10_000, 500
+			const locks, batch = 10_000, 500
 			c := newClient(t, machines, 5, 60)
 			names, quits := make([]string, locks), make([]chan bool, locks)
 			for i := range names {
 				names[i], quits[i] = etcdtest.NewName(), test.newQuit()
 			}
 			lock := func(from, to int) {
-				for ; from < to; from += atOnce {
+				for ; from < to; from += batch {
 					var running sync.WaitGroup
-					for i := from; i < from+atOnce; i++ {
+					for i := from; i < from+batch; i++ {
 						running.Go(func() { assert.True(t, c.Lock(names[i], locker.DefaultValue, quits[i]).Held()) })
 					}
 					running.Wait()
@@ -44,7 +44,7 @@ func TestMemoryOfHeldLocks(t *testing.T) {
 			lock(locks/2, locks)
 			each := (memory() - before) / (locks / 2)
 			runtime.KeepAlive(names)
-			t.Logf("%d bytes for each lock", each)
+			t.Logf("%d bytes per lock", each)
 			require.Less(t, each, test.most)
 		})
 	}

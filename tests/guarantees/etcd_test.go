@@ -62,7 +62,7 @@ func TestSharedTransactions(t *testing.T) {
 
 // The answer to a shared transaction has the values of all its locks. It may be larger than the 4
 // MiB that gRPC accepts by default.
-func TestLargeAnswer(t *testing.T) {
+func TestLargeResponse(t *testing.T) {
 	t.Parallel()
 	var largest atomic.Int64
 	config := locker.Config(machines, 5*time.Second)

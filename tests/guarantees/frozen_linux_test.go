@@ -63,7 +63,7 @@ var errSeen = errors.New("the holder is known")
 // waitForLocks acquires and follows locks in many goroutines until the standard input ends.
 func waitForLocks(t *testing.T) {
 	c, ctx := newClient(t, machines, 5, 60), context.Background()
-	going, end := context.WithCancel(ctx)
+	running, end := context.WithCancel(ctx)
 	var working sync.WaitGroup
 	for i := range 20 {
 		own := fmt.Sprint("frozen/", os.Getpid(), "/", i)
@@ -84,7 +84,7 @@ func waitForLocks(t *testing.T) {
 			},
 		} {
 			working.Go(func() {
-				for going.Err() == nil {
+				for running.Err() == nil {
 					assert.NoError(t, wait(), what)
 				}
 			})

@@ -64,7 +64,7 @@ func TestHolderPartitioned(t *testing.T) {
 				require.False(t, held.Held())
 				require.Greater(t, r.Token, held.Token)
 				reported := etcdtest.Receive(t, loss)
-				t.Logf("Held was false %v before the next hold, and Done was closed %v before it", acquired.Sub(reported.Deadline), acquired.Sub(reported.Told))
+				t.Logf("Held was false %v before the next acquisition, and Done was closed %v before it", acquired.Sub(reported.Deadline), acquired.Sub(reported.Told))
 				require.Greater(t, acquired.Sub(reported.Deadline), 200*time.Millisecond)
 				require.Greater(t, acquired.Sub(reported.Told), 200*time.Millisecond-late())
 				require.ErrorIs(t, held.Unlock(), locker.ErrLost)

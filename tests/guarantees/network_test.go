@@ -69,7 +69,7 @@ func TestOutage(t *testing.T) {
 
 // Behind a load balancer all connections of a client go to one address, and one of them goes
 // silent. The client opens another one, and keeps its locks.
-func TestSilentConnection(t *testing.T) {
+func TestUnresponsiveConnection(t *testing.T) {
 	t.Parallel()
 	const ttl = 10
 	balancer, err := net.Listen("tcp", "127.0.0.1:0")
@@ -94,15 +94,15 @@ func TestSilentConnection(t *testing.T) {
 	c := newClient(t, []string{balancer.Addr().String()}, 5, ttl)
 	held := mustLock(t, c, etcdtest.NewName())
 	link.SwallowOpen()
-	silent := time.Now()
+	stalled := time.Now()
 	etcdtest.Eventually(t, "a lock is acquired", func() bool { return c.Lock(etcdtest.NewName(), "value", nil).Held() })
-	took := time.Since(silent)
+	took := time.Since(stalled)
 	t.Logf("first lock after %v", took)
 	require.Less(t, took, 6*time.Second)
 	select {
 	case <-held.Done:
-		require.Fail(t, "the lock is lost")
-	case <-time.After(time.Until(silent.Add((ttl + 2) * time.Second))):
+		require.Fail(t, "the lock was lost")
+	case <-time.After(time.Until(stalled.Add((ttl + 2) * time.Second))):
 		require.NoError(t, held.Unlock())
 	}
 }

@@ -18,11 +18,11 @@ import (
 func TestPlatforms(t *testing.T) {
 	for _, platform := range []string{"darwin/amd64", "freebsd/amd64", "windows/amd64", "aix/ppc64"} {
 		t.Run(platform, func(t *testing.T) {
-			system, processor, _ := strings.Cut(platform, "/")
+			goos, goarch, _ := strings.Cut(platform, "/")
 			found, err := packages.Load(&packages.Config{
 				Mode: packages.LoadAllSyntax,
 				Dir:  "../..",
-				Env:  append(os.Environ(), "GOOS="+system, "GOARCH="+processor, "CGO_ENABLED=0"),
+				Env:  append(os.Environ(), "GOOS="+goos, "GOARCH="+goarch, "CGO_ENABLED=0"),
 			}, "./...")
 			require.NoError(t, err)
 			require.NotEmpty(t, found)

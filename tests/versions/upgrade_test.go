@@ -113,7 +113,7 @@ func TestRollingUpgrade(t *testing.T) {
 	require.NoError(t, r.Err)
 	require.Greater(t, r.Token, held["held/1"].Token)
 	require.NoError(t, holder.Unlock("held/0", nil))
-	require.Equal(t, "", etcdtest.ReceiveWithin(t, values, soon), "the next that it tells")
+	require.Equal(t, "", etcdtest.ReceiveWithin(t, values, soon), "the next value from Watch")
 	close(quit)
 	require.NoError(t, etcdtest.ReceiveWithin(t, watched, soon))
 }

@@ -63,9 +63,9 @@ func servers(t *testing.T) []server {
 // versionOf asks a program.
 func versionOf(t *testing.T, path string) string {
 	t.Helper()
-	told := regexp.MustCompile(`etcd Version: (\S+)`).FindStringSubmatch(output(t, "", path, "--version"))
-	require.NotNil(t, told, path)
-	return told[1]
+	match := regexp.MustCompile(`etcd Version: (\S+)`).FindStringSubmatch(output(t, "", path, "--version"))
+	require.NotNil(t, match, path)
+	return match[1]
 }
 
 // numbers are what versions are compared by.
@@ -127,23 +127,23 @@ func TestGuarantees(t *testing.T) {
 	output(t, "..", "go", "test", "-c", "-o", tests, "./guarantees")
 	for _, s := range servers(t) {
 		t.Run("etcd "+s.version, func(t *testing.T) {
-			runTests(t, tests, s, startCluster(t, 3, s), "-test.skip="+unfit(s.version))
+			runTests(t, tests, s, startCluster(t, 3, s), "-test.skip="+skipPattern(s.version))
 		})
 	}
 }
 
-// unfit returns the tests that an old etcd cannot pass.
-func unfit(version string) string {
+// skipPattern returns the tests that an old etcd cannot pass.
+func skipPattern(version string) string {
 	skip := []string{"^$"}
 	n := numbers(version)
 	if n[2] < map[int]int{4: 42, 5: 28, 6: 9}[n[1]] { // it does not check the rights of nested transactions: CVE-2026-33343
 		skip = append(skip, "^TestSharedTransactions$")
-		skip = append(skip, "^TestRightRevoked$") // nor those of a renewal
+		skip = append(skip, "^TestPermissionRevoked$") // nor those of a renewal
 	}
 	if n[1] < 5 { // without --pre-vote, a member that cannot win an election may prevent others for seconds
 		skip = append(skip, "^TestOneMemberFails$")
-		skip = append(skip, "^TestFrozenMemberAndTokens$") // it refuses the first request for a token, so the member can delay two
-		skip = append(skip, "^TestFewTokens$")             // it has no limit for streams
+		skip = append(skip, "^TestLoginWithFrozenMember$") // it refuses the first request for a token, so the member can delay two
+		skip = append(skip, "^TestFewLogins$")             // it has no limit for streams
 		skip = append(skip, "^TestRestoreWithUsers$")      // after the restore, it does not answer the login
 	}
 	return strings.Join(skip, "|")
