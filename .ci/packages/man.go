@@ -1,4 +1,4 @@
-// Command man prints the man page of the program locker. All texts come from the program's help.
+// Command man generates the man page for the locker CLI from the output of `locker help`.
 //
 //	go run .ci/packages/man.go PROGRAM VERSION DATE
 package main
@@ -16,10 +16,11 @@ import (
 var (
 	section = regexp.MustCompile(`(?m)^([A-Z ]+)\n((?:  .*\n|\n)+)`)
 	indent  = regexp.MustCompile(`(?m)^ +`)
-	row     = regexp.MustCompile(`(?m)^ {2,4}(\S.*?)(?:  +|\n {6})(\S.*)$`) // a term and its meaning
+	row     = regexp.MustCompile(`(?m)^ {2,4}(\S.*?)(?:  +|\n {6})(\S.*)$`) // term and description
 	name    = regexp.MustCompile(`(?m)^\\fBlocker (\w+)`)
 
-	// Without the escapes, man replaces some characters, and readers cannot copy the commands.
+	// Without these escapes, man substitutes typographic characters, which breaks commands that
+	// readers copy.
 	escapes = strings.NewReplacer(`\`, `\e`, `-`, `\-`, `'`, `\(aq`, `"`, `\(dq`, "`", `\(ga`, `^`, `\(ha`, `~`, `\(ti`,
 		"  .", `  \&.`, "\n\n", "\n.PP\n")
 )
@@ -35,7 +36,8 @@ func main() {
 		}
 		command := help(program, match[1])
 		fmt.Printf(".SS %s%s.PP\n%s%s", command["NAME"], command["SYNOPSIS"], command["DESCRIPTION"], command["OPTIONS"])
-		page["CONNECTION"] = cmp.Or(page["CONNECTION"], command["CONNECTION"]) // all commands have the same, or none
+		// Identical for every subcommand that has it.
+		page["CONNECTION"] = cmp.Or(page["CONNECTION"], command["CONNECTION"])
 	}
 	for _, title := range []string{"CONNECTION", "ENVIRONMENT", "EXIT STATUS", "EXAMPLES"} {
 		fmt.Printf(".SH %s\n%s", title, page[title])
@@ -45,7 +47,7 @@ func main() {
 		"See command.md for the CLI, operations.md for etcd setup, and troubleshooting.md for errors.\n")
 }
 
-// help returns the sections of a help text by their titles, in the format of man.
+// help returns the sections of a help text, formatted as roff and keyed by title.
 func help(program string, command ...string) map[string]string {
 	sections := map[string]string{}
 	for _, match := range section.FindAllStringSubmatch(output(program, append([]string{"help"}, command...)...), -1) {

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// cpuTime returns how long this process has kept processors busy.
+// cpuTime returns the user and system CPU time that this process has used.
 func cpuTime() time.Duration {
 	var u syscall.Rusage
 	check(syscall.Getrusage(syscall.RUSAGE_SELF, &u))

@@ -9,8 +9,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// handover measures the time from the start of a release until the next client has the lock. Two
-// clients take turns.
+// handover measures the time from the start of a release until the next client holds the lock, with
+// two clients taking turns.
 func handover() {
 	relays := []struct {
 		name string
@@ -20,7 +20,7 @@ func handover() {
 		time.Duration
 		turns int
 	}{{time.Millisecond, 40}, {50 * time.Millisecond, 30}, {250 * time.Millisecond, 10}}
-	repeats := 3 // with new clients each time, because the time depends on the members that serve them
+	repeats := 3 // with new clients, because latency depends on which members they connect to
 	if *quick {
 		repeats = 1
 	}
@@ -34,7 +34,8 @@ func handover() {
 				passes[len(passes)-1](wait.Duration) // warm-up
 			}
 			for range wait.turns {
-				time.Sleep(rand.N(100 * time.Millisecond)) // otherwise the turns keep step with etcd's ticks
+				// Add jitter, so that the turns don't synchronize with etcd's timers.
+				time.Sleep(rand.N(100 * time.Millisecond))
 				for _, i := range rand.Perm(len(relays)) {
 					took[i] = append(took[i], float64(passes[i](wait.Duration))/float64(time.Millisecond))
 				}
@@ -77,7 +78,7 @@ func openLocks(w way) func() func(time.Duration) time.Duration {
 	}
 }
 
-// A side is one of two clients that notify each other. Each watches its own key.
+// A side is one of two etcd clients that notify each other. Each watches its own key.
 type side struct {
 	cli    *clientv3.Client
 	lease  clientv3.LeaseID
@@ -93,9 +94,9 @@ func openSide() *side {
 	return s
 }
 
-// openEvents opens two clients that notify each other with a put, which is the fastest way through
-// etcd. Or they do it with the transaction of a hand-over: it deletes the next client's entry in
-// the queue, and puts the lock under that client's lease.
+// openEvents returns a baseline in which two etcd clients notify each other with a put, the fastest
+// possible path through etcd. If transaction is set, they use a handoff transaction instead, which
+// deletes the next client's queue entry and puts the lock under that client's lease.
 func openEvents(transaction bool) func() func(time.Duration) time.Duration {
 	return func() func(time.Duration) time.Duration {
 		from, to, lock := openSide(), openSide(), newName()

@@ -7,7 +7,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// listing compares Holders with one plain range read of the same locks. The two take turns.
+// listing compares Holders with a single plain range read of the same locks, alternating between
+// the two.
 func listing() {
 	const prefix = "bench/listing/"
 	n, rounds := 50_000, 15

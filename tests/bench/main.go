@@ -2,8 +2,9 @@
 //
 //	go run -C tests ./bench [-quick] [-only TABLE]
 //
-// It starts a cluster of three members, which share the machine with all clients. The ways to lock
-// take turns on it. So compare the ratios, because the absolute figures depend on the machine.
+// It starts a three-member cluster on the same machine as the clients, and alternates between the
+// implementations that it compares. Look at the ratios, because the absolute numbers depend on the
+// machine.
 package main
 
 import (
@@ -21,7 +22,7 @@ import (
 
 var (
 	ctx   = context.Background()
-	etcd  clientv3.Config // with which all clients connect
+	etcd  clientv3.Config // used by all clients
 	quick = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
 	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas or command")
 )
@@ -30,7 +31,8 @@ func main() {
 	flag.Parse()
 	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3})
 	check(err)
-	etcd = clientv3.Config{Endpoints: cluster.Endpoints(), Logger: clientv3.NewCtxClient(ctx).GetLogger()} // discards all
+	// The logger discards everything.
+	etcd = clientv3.Config{Endpoints: cluster.Endpoints(), Logger: clientv3.NewCtxClient(ctx).GetLogger()}
 	for _, table := range []struct {
 		name  string
 		print func()
@@ -47,14 +49,14 @@ func main() {
 	check(cluster.Close())
 }
 
-// check ends the program after an error, and with it the cluster.
+// check exits if err is non-nil. The cluster shuts down with the process.
 func check(err error) {
 	if err != nil {
 		log.Fatal("bench: ", err)
 	}
 }
 
-// header and row print the lines of a table.
+// header and row print a Markdown table.
 func header(cells ...string) {
 	row(cells...)
 	fmt.Println(strings.Repeat("|---", len(cells)) + "|")

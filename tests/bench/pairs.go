@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// pairs measures how many free locks one client acquires and releases in a second. Each goroutine
-// has a lock of its own.
+// pairs measures how many uncontended lock/unlock pairs one client completes per second. Each
+// goroutine uses a different lock.
 func pairs() {
 	ways, sizes := []way{lockUnlock, bare}, []int{1, 16, 256}
 	rounds, length := 3, 800*time.Millisecond

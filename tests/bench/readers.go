@@ -9,8 +9,8 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// readers measures how often several clients hold one lock in a second, for 10 ms at a time. It
-// compares a readers/writer lock with Do, and alternates between them.
+// readers measures acquisitions per second when several clients each hold the same lock for 10 ms
+// at a time. It compares a read-write lock with Do, alternating between the two.
 func readers() {
 	const clients, hold = 8, 10 * time.Millisecond
 	rounds, length := 3, 2*time.Second
@@ -21,7 +21,8 @@ func readers() {
 	for range clients {
 		all = append(all, newLocker(etcd))
 	}
-	// turns counts the turns in a second. One in every writing is a writer's; 0 means none.
+	// turns returns the acquisitions per second. One in every `writing` acquisitions is a write, or
+	// none if writing is 0.
 	turns := func(do func(c locker.Client, writes bool) error, writing int) float64 {
 		counts := make([]int, clients)
 		start := time.Now()
@@ -64,8 +65,8 @@ func readers() {
 	readersOfOneClient(rounds, length)
 }
 
-// readersOfOneClient measures how often the goroutines of one client read in a second, for 1 ms at
-// a time, and how many operations that costs etcd.
+// readersOfOneClient measures how many read locks per second the goroutines of one client acquire,
+// holding each for 1 ms, and how many etcd operations that costs.
 func readersOfOneClient(rounds int, length time.Duration) {
 	header("goroutines", "reads a second", "operations of etcd for 1000 reads")
 	for _, n := range []int{1, 16, 64} {

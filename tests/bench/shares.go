@@ -11,8 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// shares measures how long replicas need until all partitions have workers and the shares are even
-// again, after a replica has joined, ended or crashed.
+// shares measures how long it takes after a replica joins, shuts down or crashes until every
+// partition has a worker and the partitions are evenly distributed again.
 func shares() {
 	header("partitions", "a replica starts", "shuts down", "crashes")
 	for _, partitions := range []int{64, 1000, 16384} {
@@ -53,13 +53,13 @@ func sharesOf(partitions int) {
 	}
 }
 
-// A fleet is the replicas that share partitions.
+// A fleet is a set of replicas that share partitions.
 type fleet struct {
 	name       string
 	partitions int
 
 	mu      sync.Mutex       // guards working
-	working map[*replica]int // on how many partitions
+	working map[*replica]int // number of partitions per replica
 }
 
 type replica struct {
@@ -98,13 +98,13 @@ func (r *replica) end() {
 	r.etcd.Close()
 }
 
-// crash ends the connection, so that etcd learns nothing of the end.
+// crash closes the connection before it stops the replica, so that nothing is released in etcd.
 func (r *replica) crash() {
 	r.etcd.Close()
 	r.end()
 }
 
-// note adds to the number of partitions that a replica works on.
+// note adjusts the number of partitions that r is working on.
 func (f *fleet) note(r *replica, more int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -114,7 +114,7 @@ func (f *fleet) note(r *replica, more int) {
 	}
 }
 
-// await waits until this number of replicas work on all partitions, and have even shares.
+// await blocks until all partitions are evenly distributed over the given number of replicas.
 func (f *fleet) await(replicas int) {
 	for ; ; time.Sleep(time.Millisecond) {
 		f.mu.Lock()

@@ -11,8 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// sizes returns a table with the costs for each of many things, and for each of a tenth of them. If
-// a figure grows with their number, the cost grows faster than the size.
+// sizes returns a function that prints a table of per-item costs, for most/10 items and for most
+// items. A per-item cost that is higher at the larger size means that the total is superlinear.
 func sizes(most int, measure func(name string, n int)) func() {
 	return func() {
 		header("what", "number", "seconds", "requests per item", "operations", "client, µs", "etcd, µs")
@@ -25,8 +25,8 @@ func sizes(most int, measure func(name string, n int)) func() {
 	}
 }
 
-// costs prints what f costs for each of n things: requests and operations of the clients, and
-// processor time of this process and of all members of etcd.
+// costs runs f and prints its cost divided by n: the clients' requests and operations, and the CPU
+// time of this process and of all etcd members.
 func costs(what string, n int, clients func() []locker.Client, f func()) {
 	sample := func() (f [4]float64) {
 		for _, c := range clients() {
@@ -50,7 +50,7 @@ func costs(what string, n int, clients func() []locker.Client, f func()) {
 	row(cells...)
 }
 
-// each calls f for all numbers below n, in many goroutines.
+// each calls f for every i from 0 to n-1, using up to 500 goroutines.
 func each(n int, f func(i int)) {
 	var next atomic.Int64
 	var running sync.WaitGroup
@@ -64,7 +64,8 @@ func each(n int, f func(i int)) {
 	running.Wait()
 }
 
-// rest waits for a TTL, in which the clients check what they hold and watch.
+// rest sleeps for a TTL (a second with -quick), during which the clients run their periodic checks
+// on the locks that they hold and watch.
 func rest() {
 	if *quick {
 		time.Sleep(time.Second)
@@ -73,14 +74,14 @@ func rest() {
 	time.Sleep(ttl * time.Second)
 }
 
-// until waits for a condition.
+// until polls cond until it returns true.
 func until(cond func() bool) {
 	for !cond() {
 		time.Sleep(10 * time.Millisecond)
 	}
 }
 
-// held measures locks that one client holds.
+// held measures one client that holds n locks.
 func held(name string, n int) {
 	c := newLocker(etcd)
 	clients := func() []locker.Client { return []locker.Client{c} }
@@ -98,10 +99,10 @@ func held(name string, n int) {
 	check(c.Close())
 }
 
-// waits measures n goroutines in ten clients that wait for one lock.
+// waits measures n goroutines, spread over ten clients, that wait for the same lock.
 func waits(name string, n int) { takeTurns(name, n, 10) }
 
-// waitingClients measures n clients that wait for one lock, and hold it once each.
+// waitingClients measures n clients that wait for the same lock, and acquire it once each.
 func waitingClients(name string, n int) { takeTurns(name, n, n) }
 
 func takeTurns(name string, n, processes int) {
@@ -143,17 +144,17 @@ func takeTurns(name string, n, processes int) {
 	}
 }
 
-// followed measures locks that one client follows.
+// followed measures one client that follows n locks.
 func followed(name string, n int) {
 	c, other := newLocker(etcd), newLocker(etcd)
 	clients := func() []locker.Client { return []locker.Client{c} }
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
-	var shown, taken atomic.Int64 // names whose state was shown, and those with a holder
+	var shown, taken atomic.Int64 // locks reported at least once, and those reported as held
 	costs("start following", n, clients, func() {
 		for i := range n {
 			running.Go(func() {
-				known, held := false, false // a holder may be shown twice, after a request without an answer
+				known, held := false, false // a holder can be reported twice after an unacknowledged request
 				c.Follow(ctx, fmt.Sprint(name, i), func(h locker.Holder) error {
 					if !known {
 						known = true
@@ -180,7 +181,7 @@ func followed(name string, n int) {
 	check(other.Close())
 }
 
-// replicas measures replicas that share partitions.
+// replicas measures a fleet that shares n partitions.
 func replicas(name string, n int) {
 	f := &fleet{name: name, partitions: n, working: map[*replica]int{}}
 	var all []*replica

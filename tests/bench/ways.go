@@ -9,14 +9,14 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// ttl is the TTL of all leases in seconds.
+// ttl is the TTL of the locker clients, in seconds.
 const ttl = 15
 
-// A lock is for one goroutine.
+// A lock must be used by only one goroutine.
 type lock struct{ acquire, release func() error }
 
-// A way is a way to lock. open connects to etcd, and returns a function that returns a lock for
-// each call. All these locks share the connection.
+// A way is a lock implementation to benchmark. open connects to etcd, and returns a function that
+// creates locks, all of which share that connection.
 type way struct {
 	name string
 	open func(clientv3.Config) func(name string) lock
@@ -54,8 +54,8 @@ func openLocker(acquire func(locker.Client, string) locker.Report) func(clientv3
 	}
 }
 
-// openBare sends the fewest requests that are possible: one puts the key if it does not exist, and
-// one deletes the key if it is unchanged.
+// openBare is the baseline with the fewest possible requests: one transaction puts the key if it is
+// absent, and another deletes it if it is unchanged.
 func openBare(etcd clientv3.Config) func(string) lock {
 	cli, lease := connect(etcd)
 	return func(name string) lock {
@@ -81,7 +81,7 @@ func openBare(etcd clientv3.Config) func(string) lock {
 	}
 }
 
-// connect returns an etcd client, and a lease that outlives the program.
+// connect returns an etcd client, and a lease that lasts longer than the benchmark.
 func connect(etcd clientv3.Config) (*clientv3.Client, clientv3.LeaseID) {
 	cli, err := clientv3.New(etcd)
 	check(err)

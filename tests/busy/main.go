@@ -1,6 +1,6 @@
-// Command busy shows that a process keeps its lock while it is very busy. It starts an etcd,
-// acquires a lock with a TTL of 15 s, and keeps all processors busy with 300 goroutines for 40 s.
-// If the lock is lost, it exits with status 1.
+// Command busy checks that a CPU-starved process keeps its lock. It starts an etcd server, acquires
+// a lock with a 15 s TTL, and saturates every CPU with 300 goroutines for 40 s. It exits with
+// status 1 if the lock is lost.
 //
 //	go run -C tests ./busy
 package main
@@ -46,7 +46,7 @@ func run(ctx context.Context) (err error) {
 	}
 	var work atomic.Int64
 	for range goroutines {
-		go func() { // ends with the process
+		go func() { // runs until the process exits
 			for work.Add(1) != 0 {
 			}
 		}()

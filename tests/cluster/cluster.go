@@ -23,7 +23,7 @@ type options struct {
 	flags               []string
 }
 
-// cluster is used by the main goroutine only.
+// A cluster is a set of etcd processes. Only the main goroutine uses it.
 type cluster struct {
 	opts    options
 	dir     string
@@ -32,7 +32,7 @@ type cluster struct {
 	fence   *fence // nil without -partitions
 }
 
-// start returns a cluster. All its members answer, and have a leader.
+// start starts a cluster, and blocks until every member responds and has a leader.
 func start(ctx context.Context, opts options) (*cluster, error) {
 	if opts.members < 1 || opts.members > maxMembers {
 		return nil, fmt.Errorf("-members must be between 1 and %d", maxMembers)
@@ -45,8 +45,8 @@ func start(ctx context.Context, opts options) (*cluster, error) {
 		if err == nil {
 			return c, nil
 		}
-		// Another process may have taken a port since reservePorts. Then the next attempt uses
-		// other ports.
+		// Another process may have bound one of the ports since it was found to be free. In that
+		// case, retry with a different block of ports.
 		final := attempt == 5 || !errors.Is(err, errAddressInUse)
 		if final {
 			c.printLogs()
@@ -89,7 +89,7 @@ func (c *cluster) up(ctx context.Context) (err error) {
 	return c.await(ctx, c.members...)
 }
 
-// launch starts members' processes.
+// launch starts the processes of the given members. state is etcd's --initial-cluster-state.
 func (c *cluster) launch(state string, members ...*member) error {
 	var initial []string
 	for _, m := range c.members {
@@ -109,7 +109,7 @@ func (c *cluster) launch(state string, members ...*member) error {
 	return nil
 }
 
-// await waits until members answer and have a leader.
+// await blocks until each of the members responds and has a leader.
 func (c *cluster) await(ctx context.Context, members ...*member) error {
 	for _, m := range members {
 		err := poll(ctx, func() (bool, error) {
@@ -125,8 +125,8 @@ func (c *cluster) await(ctx context.Context, members ...*member) error {
 	return nil
 }
 
-// leader waits until a member reports itself as the leader of the highest term, and is neither
-// frozen nor isolated.
+// leader returns the index of the etcd leader. It blocks until a member that is neither frozen nor
+// isolated reports itself as the leader of the highest Raft term.
 func (c *cluster) leader(ctx context.Context) (leader int, err error) {
 	err = poll(ctx, func() (bool, error) {
 		var candidates []*member
@@ -156,7 +156,7 @@ func (c *cluster) leader(ctx context.Context) (leader int, err error) {
 	return leader, err
 }
 
-// wipe replaces a dead member by a new one with an empty disk: a voter, or a learner.
+// wipe replaces a stopped member with a new voter or learner that has an empty data directory.
 func (c *cluster) wipe(ctx context.Context, m *member, learner bool) error {
 	leader, err := c.leader(ctx)
 	if err != nil {
@@ -190,7 +190,7 @@ func (c *cluster) printLogs() {
 	}
 }
 
-// close kills all members, waits for their end, and removes their files.
+// close kills all members and waits for them to exit. It removes their files unless -dir was set.
 func (c *cluster) close() error {
 	var errs []error
 	for _, m := range c.members {
@@ -210,7 +210,7 @@ func (c *cluster) close() error {
 	return errors.Join(errs...)
 }
 
-// poll calls ask until it returns true or an error, or until ctx ends.
+// poll calls cond until it returns true or an error, or until ctx is done.
 func poll(ctx context.Context, cond func() (bool, error)) error {
 	for {
 		done, err := cond()

@@ -10,7 +10,7 @@ import (
 	"syscall"
 )
 
-// do carries out one line of standard input, and returns the fields of the answer.
+// do executes one command from standard input, and returns the fields of its response.
 func (c *cluster) do(ctx context.Context, line string) (map[string]any, error) {
 	verb, rest, _ := strings.Cut(strings.TrimSpace(line), " ")
 	list, path, _ := strings.Cut(strings.TrimSpace(rest), " ")
@@ -24,7 +24,7 @@ func (c *cluster) do(ctx context.Context, line string) (map[string]any, error) {
 	}
 	for _, m := range members {
 		switch verb {
-		case "isolate", "join": // whatever its state
+		case "isolate", "join": // allowed whether or not the member is running
 		case "start", "wipe", "learner":
 			if m.running() {
 				return nil, fmt.Errorf("member %s is running", m.name)
@@ -75,7 +75,7 @@ func (c *cluster) do(ctx context.Context, line string) (map[string]any, error) {
 	return nil, fmt.Errorf("unknown command %q", verb)
 }
 
-// parse turns "0,2" into members.
+// parse returns the members for a list of indexes such as "0,2".
 func (c *cluster) parse(list string) ([]*member, error) {
 	var members []*member
 	for _, s := range strings.Split(list, ",") {

@@ -7,18 +7,18 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// A fence is in front of the peer ports of all members. Etcd knows a member by one address, so one
-// listener serves all other members. For each connection the fence finds out which member has
-// dialled, and uses the link of that pair.
+// A fence is a proxy in front of every member's peer port, which can partition the cluster. etcd
+// advertises the same peer address to all other members, so they share one listener. For each
+// connection, the fence finds out which member dialed, and routes it through that pair's link.
 type fence struct {
 	members []*member
 	links   [][]*etcdtest.Link // [from][to]
-	out     []bool             // isolated; used by the main goroutine only
+	out     []bool             // by member; used only by the main goroutine
 	fronts  []net.Listener
-	accepts sync.WaitGroup // one goroutine for each front
+	accepts sync.WaitGroup // one goroutine per front
 }
 
-// newFence makes the members' peer traffic pass through it.
+// newFence returns a fence, and changes the members' peer URLs to point to it.
 func newFence(members []*member) (*fence, error) {
 	f := &fence{members: members, out: make([]bool, len(members))}
 	for range members {
@@ -48,7 +48,8 @@ func (f *fence) accept(front net.Listener, to int) {
 			return
 		}
 		from := -1
-		if f.members[to].pid.Load() != 0 { // the others dial a dead member all the time, and dialler takes long
+		// The lookup is slow, and peers redial a dead member constantly, so skip it in that case.
+		if f.members[to].pid.Load() != 0 {
 			from = dialedBy(conn, f.members)
 		}
 		if from >= 0 {
@@ -60,7 +61,7 @@ func (f *fence) accept(front net.Listener, to int) {
 	}
 }
 
-// isolate cuts a member off from all others, both ways. With out false it ends that.
+// isolate partitions a member from all others in both directions, or reconnects it if out is false.
 func (f *fence) isolate(member int, out bool) {
 	f.out[member] = out
 	for from, row := range f.links {

@@ -1,30 +1,29 @@
-// Command cluster runs real etcd members as processes on free loopback ports, for tests that must
-// break a cluster.
+// Command cluster runs a real etcd cluster on free loopback ports, with one process per member, for
+// tests that inject failures.
 //
 //	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T] [-partitions] [-- etcd's own flags]
 //
-// Without -etcd the members run the binary that LOCKER_ETCD names. The default is the built-in
-// etcd.
+// Without -etcd, the members run the binary named by LOCKER_ETCD, or else the built-in etcd.
 //
-// When all members answer and have a leader, the command prints one line of JSON:
-// {"endpoints":[...],"pids":[...],"dir":...}. Then it reads these lines from standard input. It
-// answers each when it has taken effect, with {"ok":true,...} or {"error":"..."}. I is the index of
-// a member, or several: 0,1,2.
+// Once every member responds and has a leader, cluster prints one line of JSON:
+// {"endpoints":[...],"pids":[...],"dir":...}. It then reads the following commands from standard
+// input, one per line. When a command has taken effect, it prints {"ok":true,...}, and if the
+// command fails, it prints {"error":"..."}. I is a member's index, or a list such as 0,1,2.
 //
 //	kill I         SIGKILL
 //	stop I         SIGTERM
 //	freeze I       SIGSTOP
 //	thaw I         SIGCONT
-//	start I        start again with the same data; a member answers only when a quorum is up
-//	start I PATH   the same with another etcd binary ("self": the built-in one), which it keeps
-//	wipe I         replace a dead member by a new one with an empty disk
-//	learner I      the same, but the new one is a learner
-//	isolate I      cut off from every other member, both ways (with -partitions)
-//	join I         end of isolate
+//	start I        restart with the same data; a member responds only once there is quorum
+//	start I PATH   like start, but switch to another etcd binary ("self" is the built-in one)
+//	wipe I         replace a stopped member with a new one that has an empty data directory
+//	learner I      like wipe, but the new member is a learner
+//	isolate I      partition from all other members in both directions (requires -partitions)
+//	join I         undo isolate
 //	leader         wait for a leader that is neither frozen nor isolated: {"ok":true,"leader":I}
 //
-// At the end of standard input, and on SIGINT or SIGTERM, the command kills all members and removes
-// the temporary directory. On Linux the members also end if this process is killed.
+// On EOF, SIGINT or SIGTERM, cluster kills all members and removes its temporary directory. On
+// Linux, the members also die if cluster itself is killed.
 package main
 
 import (
@@ -45,8 +44,8 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdmain"
 )
 
-// These limits end what hangs. On a busy machine the replacement of a member may take more than a
-// minute.
+// These timeouts only guard against hangs. They are generous because replacing a member can take
+// more than a minute on a busy machine.
 const (
 	startTimeout   = 2 * time.Minute
 	commandTimeout = 2 * time.Minute
@@ -57,8 +56,8 @@ func main() {
 		etcdmain.Main(append(os.Args[:1], os.Args[2:]...))
 		return
 	}
-	// The kernel kills a member when the thread that started it ends. This thread lasts as long as
-	// the process.
+	// The kernel kills a member when the thread that started it exits (see dieWithParent), so stay
+	// on the main thread, which lives as long as the process.
 	runtime.LockOSThread()
 
 	var opts options
@@ -82,16 +81,17 @@ func main() {
 	}
 }
 
-// run starts a cluster, carries out the lines of standard input, and ends the cluster.
+// run starts a cluster, executes the commands on standard input, and shuts the cluster down.
 func run(opts options) error {
-	// Without a reader, a write to standard output returns an error, so that run can clean up.
+	// If the reader of standard output goes away, get a write error instead of being killed, so
+	// that run can still clean up.
 	signal.Ignore(syscall.SIGPIPE)
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	lines := make(chan string)
-	go func() { // ends with the process: a read of standard input cannot be interrupted
+	go func() { // may run until the process exits, since reading stdin can't be interrupted
 		defer cancel()
 		for in := bufio.NewScanner(os.Stdin); in.Scan(); {
 			select {
@@ -123,7 +123,7 @@ func run(opts options) error {
 	return errors.Join(err, c.close())
 }
 
-// execute carries out one line, and returns the answer.
+// execute runs one command with a timeout, and returns the response to print.
 func execute(ctx context.Context, c *cluster, line string) map[string]any {
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()

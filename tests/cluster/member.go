@@ -20,28 +20,28 @@ import (
 	"go.uber.org/zap"
 )
 
-// requestTimeout bounds a request to one member, which may be frozen.
+// requestTimeout bounds a request to a single member, which may be frozen.
 const requestTimeout = 500 * time.Millisecond
 
 var errAddressInUse = errors.New("address already in use")
 
-// A member is an etcd process, or one that is down.
+// A member is one etcd server, which may or may not be running.
 type member struct {
 	name    string
 	etcd    string // binary, or "self"
 	dir     string
 	client  string // host:port for clients
-	admin   string // host:port for this program, never with TLS
+	admin   string // host:port for this program; never uses TLS
 	peer    string // host:port for other members
-	peerURL string // where other members dial; differs from peer with -partitions
+	peerURL string // what other members dial; with -partitions, the fence rather than peer
 	frozen  bool
-	pid     atomic.Int64 // of the process, 0 when that has ended; the fence reads it from its own goroutines
+	pid     atomic.Int64 // 0 once the process has exited; read by the fence's goroutines
 
 	cmd    *exec.Cmd
-	exited chan struct{} // closed when cmd has ended
+	exited chan struct{} // closed when cmd has exited
 }
 
-// url is the endpoint for clients.
+// url returns the endpoint for clients. It uses https if the etcd flags enable TLS.
 func (m *member) url(flags []string) string {
 	for _, f := range flags {
 		if name := strings.TrimLeft(f, "-"); strings.HasPrefix(name, "cert-file") || strings.HasPrefix(name, "auto-tls") {
@@ -51,7 +51,7 @@ func (m *member) url(flags []string) string {
 	return "http://" + m.client
 }
 
-// launch starts the process. All flags are known to etcd 3.4 and later.
+// launch starts the member's process, using only flags that etcd 3.4 and later support.
 func (m *member) launch(flags []string) error {
 	args := append([]string{
 		"--name=" + m.name,
@@ -79,7 +79,7 @@ func (m *member) launch(flags []string) error {
 	defer log.Close()
 	cmd := exec.Command(program, args...)
 	cmd.Stdout, cmd.Stderr = log, log
-	// etcd takes settings from variables of this name too.
+	// etcd also reads its settings from ETCD_* variables, so don't inherit any.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "ETCD_") })
 	dieWithParent(cmd)
 	if err := cmd.Start(); err != nil {
@@ -87,7 +87,7 @@ func (m *member) launch(flags []string) error {
 	}
 	m.pid.Store(int64(cmd.Process.Pid))
 	exited := make(chan struct{})
-	go func() { // ends with the process, which close kills
+	go func() { // returns when the process exits; cluster.close kills it
 		defer close(exited)
 		cmd.Wait()
 		m.pid.Store(0)
@@ -108,7 +108,7 @@ func (m *member) running() bool {
 	}
 }
 
-// terminate sends a signal and waits until the process has ended.
+// terminate sends a signal, and waits for the process to exit.
 func (m *member) terminate(ctx context.Context, sig syscall.Signal) error {
 	if err := m.cmd.Process.Signal(sig); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return err
@@ -121,10 +121,10 @@ func (m *member) terminate(ctx context.Context, sig syscall.Signal) error {
 	}
 }
 
-// kill needs no ctx, because the kernel always ends the process.
+// kill takes no context because SIGKILL always terminates the process.
 func (m *member) kill() error { return m.terminate(context.Background(), syscall.SIGKILL) }
 
-// exitError returns the reason for which a process has ended by itself.
+// exitError explains why the process exited unexpectedly.
 func (m *member) exitError() error {
 	if bytes.Contains(m.logTail(), []byte(errAddressInUse.Error())) {
 		return errAddressInUse
@@ -140,7 +140,7 @@ func (m *member) logTail() []byte {
 	return log[max(0, len(log)-2000):]
 }
 
-// withClient calls f with a client of this member alone.
+// withClient calls f with a client that is connected only to this member.
 func (m *member) withClient(ctx context.Context, f func(context.Context, *clientv3.Client) error) error {
 	cli, err := clientv3.New(clientv3.Config{Endpoints: []string{"http://" + m.admin}, Logger: zap.NewNop()})
 	if err != nil {
@@ -152,10 +152,10 @@ func (m *member) withClient(ctx context.Context, f func(context.Context, *client
 	return f(ctx, cli)
 }
 
-// replace asks this member to replace the one with peerURL by a new one, which the caller starts
-// later. Etcd accepts a new member only when the others have been connected for five seconds. A
-// step is done when the list of members shows it, because etcd may carry out a request and not
-// answer it.
+// replace asks this member to remove the member at peerURL and add a new one in its place, which
+// the caller then starts. It retries because etcd accepts a new member only after the others have
+// been connected for five seconds. etcd can apply a request without responding, so a step counts as
+// done only when the member list reflects it.
 func (m *member) replace(ctx context.Context, peerURL string, learner bool) error {
 	var removed, added bool
 	var last error
@@ -188,8 +188,8 @@ func (m *member) replace(ctx context.Context, peerURL string, learner bool) erro
 	return nil
 }
 
-// ready reports whether the member answers and has a leader. If authentication is on, it reports
-// only whether the member answers.
+// ready reports whether the member responds and has a leader. If authentication is enabled, the
+// status isn't available, so ready reports only whether the member responds.
 func (m *member) ready(ctx context.Context) bool {
 	a := statuses(ctx, []*member{m})[0]
 	if a.err != nil {
@@ -204,7 +204,7 @@ type statusResult struct {
 	err    error
 }
 
-// statuses requests the status of all members at the same time.
+// statuses requests the status of the members concurrently.
 func statuses(ctx context.Context, members []*member) []statusResult {
 	results := make([]statusResult, len(members))
 	var all sync.WaitGroup

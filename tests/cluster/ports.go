@@ -14,9 +14,8 @@ const (
 	firstPort  = 10000
 )
 
-// ports is a block of ports below the range that the kernel gives to other programs. So a killed
-// member finds its ports free when it starts again. The first port stays open, which reserves the
-// block.
+// ports is a block of ports below the kernel's ephemeral range, so that a killed member finds its
+// ports still free when it restarts. A listener on the first port reserves the block.
 type ports struct {
 	guard net.Listener
 	next  int
@@ -41,7 +40,7 @@ func reservePorts() (*ports, error) {
 	return nil, errors.New("no free ports")
 }
 
-// three returns three free addresses of the block, as a member needs them.
+// three returns the next three free addresses in the block, which is what one member needs.
 func (p *ports) three() (a, b, c string, err error) {
 	var free [3]string
 	for i := range free {

@@ -13,18 +13,18 @@ import (
 	"syscall"
 )
 
-// dieWithParent tells the kernel to kill the process when the thread that starts it ends.
+// dieWithParent has the kernel kill cmd when the thread that started it exits.
 func dieWithParent(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 }
 
-// freeze stops a member, and waits until all its threads have stopped.
+// freeze sends SIGSTOP, and waits until all of the member's threads have stopped.
 func (m *member) freeze(ctx context.Context) error {
 	m.frozen = true
 	return m.signalThreads(ctx, syscall.SIGSTOP, true)
 }
 
-// thaw ends freeze.
+// thaw undoes freeze.
 func (m *member) thaw(ctx context.Context) error {
 	m.frozen = false
 	return m.signalThreads(ctx, syscall.SIGCONT, false)
@@ -42,7 +42,7 @@ func (m *member) signalThreads(ctx context.Context, sig syscall.Signal, stopped 
 		for _, thread := range threads {
 			stat, err := os.ReadFile(thread)
 			if err != nil {
-				continue // the thread has ended
+				continue // the thread has exited
 			}
 			// The state follows the name, which is in parentheses and may contain parentheses.
 			state := string(stat[strings.LastIndexByte(string(stat), ')')+2])
@@ -54,8 +54,8 @@ func (m *member) signalThreads(ctx context.Context, sig syscall.Signal, stopped 
 	})
 }
 
-// dialedBy returns the index of the member that has opened an accepted connection, or -1. The
-// kernel's table of connections names the socket, and the open files of a process name its sockets.
+// dialedBy returns the index of the member that opened an accepted connection, or -1. It looks up
+// the socket's inode in /proc/net/tcp, and then searches each member's file descriptors for it.
 func dialedBy(accepted net.Conn, members []*member) int {
 	table, err := os.Open("/proc/net/tcp")
 	if err != nil {
@@ -73,7 +73,7 @@ func dialedBy(accepted net.Conn, members []*member) int {
 		dir := fmt.Sprintf("/proc/%d/fd", m.pid.Load())
 		files, err := os.ReadDir(dir)
 		if err != nil {
-			continue // dead
+			continue // not running
 		}
 		for _, file := range files {
 			if name, err := os.Readlink(filepath.Join(dir, file.Name())); err == nil && name == socket {
@@ -84,7 +84,7 @@ func dialedBy(accepted net.Conn, members []*member) int {
 	return -1
 }
 
-// tableAddr writes an IPv4 address as /proc/net/tcp does.
+// tableAddr formats an IPv4 address as /proc/net/tcp does.
 func tableAddr(a net.Addr) string {
 	tcp := a.(*net.TCPAddr)
 	return fmt.Sprintf("%08X:%04X", binary.NativeEndian.Uint32(tcp.IP.To4()), tcp.Port)

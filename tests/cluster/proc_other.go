@@ -11,7 +11,7 @@ import (
 
 var errLinuxOnly = errors.New("only on Linux")
 
-// dieWithParent does nothing. Members outlive this process if it is killed with SIGKILL.
+// dieWithParent does nothing, so the members keep running if this process is killed with SIGKILL.
 func dieWithParent(*exec.Cmd) {}
 
 func (m *member) freeze(context.Context) error { return errLinuxOnly }

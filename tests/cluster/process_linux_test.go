@@ -14,7 +14,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// TestMain lets this test binary be the command cluster, which starts itself as its members.
+// TestMain lets the test binary act as the cluster command, which in turn re-executes it for each
+// member.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && (os.Args[1] == "member" || os.Args[1] == "-members=1") {
 		main()
@@ -23,7 +24,7 @@ func TestMain(m *testing.M) {
 	etcdtest.Main(m)
 }
 
-// However the command ends, its members end, too.
+// The members exit no matter how the command does.
 func TestMembersExit(t *testing.T) {
 	for how, end := range map[string]func(cmd *exec.Cmd, closeInput func() error) error{
 		"end of input": func(_ *exec.Cmd, closeInput func() error) error { return closeInput() },
@@ -48,8 +49,8 @@ func TestMembersExit(t *testing.T) {
 	}
 }
 
-// running reports whether a process runs. One that has ended may still have an entry, until its
-// parent has read its status.
+// running reports whether a process is alive. A zombie, which stays in /proc until its parent reaps
+// it, doesn't count.
 func running(pid int) bool {
 	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {

@@ -1,5 +1,5 @@
-// Package processes splits a test among one process for each processor. Each of them has only one,
-// because the Go scheduler would otherwise run the goroutines of a seed in another order each time.
+// Package processes shards a test across one process per CPU. Each process runs with GOMAXPROCS=1,
+// because the Go scheduler would otherwise run a seed's goroutines in a different order each time.
 package processes
 
 import (
@@ -12,11 +12,11 @@ import (
 	"testing"
 )
 
-// part is set in the processes that Run starts.
+// part is set in the child processes that [Run] starts.
 var part = flag.String("part", "", "run only this shard of the test, such as 0/2; if empty, run all shards with one process per CPU")
 
-// Run runs the test t in several processes. It logs their outputs, and returns them. In these
-// processes it returns nil at once, and Mine says what they do.
+// Run reruns the test t in one child process per CPU, and logs and returns the output of each. In a
+// child process, it returns nil immediately, and the test should call [Mine] to select its work.
 func Run(t *testing.T) (outputs []string) {
 	if *part != "" {
 		return nil
@@ -27,7 +27,7 @@ func Run(t *testing.T) (outputs []string) {
 	for i := range parts {
 		running.Go(func() {
 			process := exec.CommandContext(t.Context(), os.Args[0], append(os.Args[1:], "-test.v", "-test.run=^"+t.Name()+"$", fmt.Sprintf("-part=%d/%d", i, parts))...)
-			// Most goroutines are short, so larger stacks from the start save a third of the time.
+			// Most goroutines are short-lived, so larger initial stacks save a third of the time.
 			process.Env = append([]string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1"}, os.Environ()...)
 			output, err := process.CombinedOutput()
 			if outputs[i] = string(output); err != nil {
@@ -41,7 +41,7 @@ func Run(t *testing.T) (outputs []string) {
 	return outputs
 }
 
-// Mine reports whether the piece of work with this number belongs to this process.
+// Mine reports whether the work item with the given number belongs to this process's shard.
 func Mine(number uint64) bool {
 	var this, parts uint64
 	if _, err := fmt.Sscanf(*part, "%d/%d", &this, &parts); err != nil {
