@@ -10,14 +10,14 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Each shell completes commands, their flags, and the command to run.
+// Each shell completes subcommands, their flags, and the command to run.
 func TestCompletion(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "notes.txt"), nil, 0o600))
 	bin := t.TempDir() // the scripts call locker
 	require.NoError(t, os.Symlink(program, filepath.Join(bin, "locker")))
-	functions := t.TempDir() // a folder of fpath, from which zsh reads the file at the first Tab
+	functions := t.TempDir() // an fpath directory, which zsh loads from on the first Tab
 	script, err := exec.Command(program, "completion", "zsh").Output()
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(filepath.Join(functions, "_locker"), script, 0o600))

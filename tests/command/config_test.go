@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A file can name the endpoints for all users of a host.
+// A configuration file can set the endpoints for all users of a host.
 func TestConfig(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "locker.conf")
@@ -37,7 +37,8 @@ func TestConfig(t *testing.T) {
 	require.Contains(t, text, "is not responding at "+nowhere+" (set in "+path+")")
 }
 
-// A wrong variable does not matter if a flag overrides it, or if the command does not connect.
+// An invalid environment variable is ignored if a flag overrides it, or if the subcommand doesn't
+// connect to etcd.
 func TestConfig_WrongVariable(t *testing.T) {
 	t.Parallel()
 	for args, want := range map[string]int{

@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Descendants of a command may have process groups and sessions of their own. None of them runs
-// when another client holds the lock.
+// None of a command's descendants is still running when another client acquires the lock, even if
+// they have moved to other process groups or sessions.
 func TestDescendants(t *testing.T) {
 	t.Parallel()
 	for how, script := range map[string]string{
@@ -43,8 +43,8 @@ func TestDescendants(t *testing.T) {
 	}
 }
 
-// A daemon that a command leaves behind gets SIGTERM, and the run ends at once. A message names the
-// daemon, which may be a server that a deployment has started.
+// A daemon that the command leaves behind gets SIGTERM, and `locker run` exits promptly. It names
+// the daemon, which could be a server that a deploy script meant to keep running.
 func TestDescendants_LeftBehind(t *testing.T) {
 	t.Parallel()
 	ready := filepath.Join(t.TempDir(), "ready")
@@ -53,11 +53,11 @@ func TestDescendants_LeftBehind(t *testing.T) {
 		until [ -e $0 ]; do sleep 0.05; done; exit 3' "$2"`, program, etcdtest.NewName(), ready), machines)
 	require.Equal(t, 3, p.status(t))
 	require.Contains(t, p.all(t), "in order\n")
-	// Without the arguments, which may have a password.
+	// The message omits the arguments, which could contain a password.
 	require.Regexp(t, `locker: terminated processes that the command left running: \d+ \(bash\)(, \d+ \(sleep\))?; use -leave-running to keep them\n`, p.all(t))
 }
 
-// The daemon ends, and the lock becomes free, even if nothing reads the message that names it.
+// The daemon is terminated and `locker run` exits, even if no one reads the message about it.
 func TestDescendants_NobodyReads(t *testing.T) {
 	t.Parallel()
 	l, name := newLife(t), etcdtest.NewName()
@@ -69,8 +69,8 @@ func TestDescendants_NobodyReads(t *testing.T) {
 	require.Equal(t, 3, p.status(t))
 }
 
-// A process that ends by itself, such as a tee at the end of its input, has time to write what it
-// has.
+// A process that is about to exit on its own, such as a tee that has reached EOF, gets time to
+// flush its output.
 func TestDescendants_Lingering(t *testing.T) {
 	t.Parallel()
 	for range 5 {
@@ -80,8 +80,8 @@ func TestDescendants_Lingering(t *testing.T) {
 	}
 }
 
-// With -leave-running a daemon goes on after the command that has started it, and another client
-// can have the lock. If the lock is lost before the command has ended, the daemon ends, too.
+// With -leave-running, a daemon keeps running after the command exits, and the lock is released. If
+// the lock is lost before the command exits, the daemon is terminated too.
 func TestDescendants_LeaveRunning(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
@@ -108,7 +108,7 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 	}
 }
 
-// In many containers the first process waits for no other. That costs a run no time.
+// In many containers, PID 1 doesn't reap orphans. The resulting zombies don't delay `locker run`.
 func TestDescendants_Container(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "--pid", "--fork"}

@@ -14,7 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// What works for a command may finish after its end, and no other client gets the lock before.
+// A command's background jobs may finish after the command has exited, and the lock stays held
+// until they do.
 func TestFinished(t *testing.T) {
 	t.Parallel()
 	for how, script := range map[string]string{
@@ -41,7 +42,8 @@ func TestFinished(t *testing.T) {
 	}
 }
 
-// After a minute, `locker run` ends what works for the command, and says what to do about it.
+// After a minute, `locker run` terminates the remaining background jobs, and suggests how to avoid
+// that.
 func TestFinished_Endless(t *testing.T) {
 	t.Parallel()
 	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 & exit 3")
@@ -50,7 +52,7 @@ func TestFinished_Endless(t *testing.T) {
 	require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", p.all(t))
 }
 
-// What works for a command after its end is guarded like the command.
+// Background jobs that outlive the command are guarded just like the command itself.
 func TestFinished_Guarded(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
@@ -84,8 +86,8 @@ func TestFinished_Guarded(t *testing.T) {
 	}
 }
 
-// `pkill -9 -f`, with the name of a script, kills `locker run` and the script. What the script has
-// started ends before another client holds the lock.
+// `pkill -9 -f SCRIPT` kills both `locker run` and the script. The script's children still die
+// before another client acquires the lock.
 func TestKilled_ByName(t *testing.T) {
 	t.Parallel()
 	l, name := newLife(t), etcdtest.NewName()
@@ -97,19 +99,19 @@ func TestKilled_ByName(t *testing.T) {
 		if len(l.processes()) != 2 {
 			return false
 		}
-		named = withArgument(t, script) // the new process has the name, too, until it executes its program
+		named = withArgument(t, script) // a forked child matches too, until it calls exec
 		return len(named) == 2
 	})
 	overlap := rival(t, name, l)
 	for _, pid := range named {
-		if err := unix.Kill(pid, unix.SIGKILL); err != unix.ESRCH { // the end of one ends the other
+		if err := unix.Kill(pid, unix.SIGKILL); err != unix.ESRCH { // killing one makes the other exit
 			require.NoError(t, err)
 		}
 	}
 	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 }
 
-// withArgument returns the processes whose command line contains a text.
+// withArgument returns the PIDs of the processes whose command line contains text.
 func withArgument(t *testing.T, text string) (pids []int) {
 	files, err := filepath.Glob("/proc/[0-9]*/cmdline")
 	require.NoError(t, err)
@@ -124,7 +126,8 @@ func withArgument(t *testing.T, text string) (pids []int) {
 	return pids
 }
 
-// A tick is stored for as long as the lock lasts, because otherwise a finished job runs again.
+// `locker run` keeps trying to record the tick for as long as it holds the lock, because a finished
+// job would otherwise run again.
 func TestOnce_Outage(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
@@ -147,7 +150,7 @@ func TestOnce_Outage(t *testing.T) {
 			n.Swallow()
 			require.NoError(t, os.WriteFile(end, nil, 0o600))
 			if c.heals {
-				time.Sleep(3 * time.Second) // the outage lasts so long
+				time.Sleep(3 * time.Second) // the length of the outage
 				n.Heal()
 			}
 			require.Equal(t, c.status, p.status(t))
@@ -159,7 +162,8 @@ func TestOnce_Outage(t *testing.T) {
 	}
 }
 
-// A background job of a script ignores SIGINT, and SIGHUP under nohup. So does its command.
+// A script's background jobs ignore SIGINT, and nohup ignores SIGHUP. If `locker run` inherits an
+// ignored signal, its command ignores that signal too.
 func TestSignals_Background(t *testing.T) {
 	t.Parallel()
 	for ignored, sent := range map[string][]unix.Signal{"HUP": {unix.SIGHUP}, "INT": {unix.SIGINT}, "INT HUP": {unix.SIGINT, unix.SIGHUP}} {

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// fullPipe returns a pipe to which a process can write nothing until the test reads it.
+// fullPipe returns a pipe whose buffer is full, so that writes block until the test reads from it.
 func fullPipe(t *testing.T) (r, w *os.File) {
 	t.Helper()
 	r, w, err := os.Pipe()
@@ -27,8 +27,8 @@ func fullPipe(t *testing.T) (r, w *os.File) {
 	return r, w
 }
 
-// A command that is about to lose its lock gets SIGTERM, also if the messages of `locker run` have
-// no reader.
+// A command that is about to lose its lock gets SIGTERM, even if no one reads the messages from
+// `locker run`.
 func TestGrace_NobodyReads(t *testing.T) {
 	t.Parallel()
 	for _, what := range []string{"a full pipe", "a closed pipe"} {
@@ -54,7 +54,8 @@ func TestGrace_NobodyReads(t *testing.T) {
 	}
 }
 
-// A command that was sent SIGTERM has the time of its grace, and no more when etcd answers again.
+// Once a command has been sent SIGTERM, it is killed after the grace period, even if etcd starts
+// responding again.
 func TestGrace_NoReprieve(t *testing.T) {
 	t.Parallel()
 	n, l := etcdtest.NewNetwork(t, machines), newLife(t)

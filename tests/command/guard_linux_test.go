@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// If the guard is killed or crashes, the command ends, because nothing would end it after a kill of
-// `locker run`.
+// If the guard is killed or crashes, the command is killed too, because nothing would be left to
+// stop it if `locker run` died.
 func TestGuard_Killed(t *testing.T) {
 	t.Parallel()
 	for _, s := range []unix.Signal{unix.SIGKILL, unix.SIGSEGV} {
@@ -32,7 +32,7 @@ func TestGuard_Killed(t *testing.T) {
 	}
 }
 
-// `locker run` resumes a guard that was stopped.
+// `locker run` resumes a guard that has been stopped with SIGSTOP.
 func TestGuard_Stopped(t *testing.T) {
 	t.Parallel()
 	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "trap 'exit 5' USR1; echo ready; while :; do sleep 0.05; done")
@@ -42,7 +42,7 @@ func TestGuard_Stopped(t *testing.T) {
 	require.Equal(t, 5, p.status(t))
 }
 
-// Processes that a script has started before it became `locker run` go on.
+// Processes that a script started before it called exec on `locker run` are left alone.
 func TestGuard_SparesOthers(t *testing.T) {
 	t.Parallel()
 	l := newLife(t)
@@ -56,7 +56,7 @@ func TestGuard_SparesOthers(t *testing.T) {
 	}
 }
 
-// The command gets the files that `locker run` has inherited, and no others.
+// The command gets exactly the file descriptors that `locker run` inherited.
 func TestGuard_Files(t *testing.T) {
 	t.Parallel()
 	files := `ls /proc/self/fd | tr '\n' ' '; cat <&5`
@@ -68,7 +68,7 @@ func TestGuard_Files(t *testing.T) {
 	require.Equal(t, lines[0], lines[1])
 }
 
-// A command does not begin after the deadline of its locks.
+// The guard doesn't start a command after the deadline for its locks has passed.
 func TestGuard_Deadline(t *testing.T) {
 	t.Parallel()
 	var now unix.Timespec

@@ -14,8 +14,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// newHTTPSProxy starts a proxy that connects its clients to etcd, whatever host they ask for. The
-// channel receives these hosts.
+// newHTTPSProxy starts a CONNECT proxy that tunnels to etcd, whichever host is requested. The
+// returned channel receives the method and host of each request.
 func newHTTPSProxy(t *testing.T) (url string, hosts <-chan string) {
 	t.Helper()
 	asked := make(chan string, 100)
@@ -46,7 +46,7 @@ func newHTTPSProxy(t *testing.T) (url string, hosts <-chan string) {
 	return server.URL, asked
 }
 
-// HTTPS_PROXY holds as for every program that uses gRPC.
+// HTTPS_PROXY is honored, as in any other gRPC client.
 func TestHTTPSProxy(t *testing.T) {
 	t.Parallel()
 	proxy, hosts := newHTTPSProxy(t)
@@ -56,7 +56,7 @@ func TestHTTPSProxy(t *testing.T) {
 		cmd.Env = []string{"HTTPS_PROXY=" + proxy}
 		return launch(t, cmd, []string{endpoint})
 	}
-	p := run("http://etcd.invalid:2379") // a name that the proxy alone knows
+	p := run("http://etcd.invalid:2379") // reachable only through the proxy
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "it runs")
 	require.Equal(t, "CONNECT etcd.invalid:2379", etcdtest.Receive(t, hosts))

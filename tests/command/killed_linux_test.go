@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// guardOf returns the process that guards the command of a `locker run`.
+// guardOf waits for a `locker run` process to start its guard, and returns the guard's PID.
 func guardOf(t *testing.T, p *process) (pid int) {
 	t.Helper()
 	etcdtest.EventuallyWithin(t, soon, "the guard has started", func() bool {
@@ -28,7 +28,8 @@ func guardOf(t *testing.T, p *process) (pid int) {
 	return pid
 }
 
-// Whatever becomes of `locker run`, no process of its command runs when another has the lock.
+// Whatever happens to `locker run`, none of its command's processes is still running when another
+// client acquires the lock.
 func TestKilled(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
@@ -39,7 +40,7 @@ func TestKilled(t *testing.T) {
 		"stopped": {stubborn, func(t *testing.T, p *process) {
 			require.NoError(t, p.Process.Signal(unix.SIGSTOP))
 		}},
-		// The kernel is left to end the command.
+		// Only the kernel is left to kill the command.
 		"killed, with a hung guard": {
 			func(l *life) string { return l.script() + "exec sleep 300" },
 			func(t *testing.T, p *process) {
@@ -49,7 +50,7 @@ func TestKilled(t *testing.T) {
 				require.NoError(t, p.Process.Kill())
 			},
 		},
-		// Here `locker run` itself has to end the command.
+		// Here `locker run` has to kill the command itself.
 		"partitioned, with a dead guard": {stubborn, func(t *testing.T, p *process) {
 			require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
 			p.network.Swallow()
@@ -69,8 +70,9 @@ func TestKilled(t *testing.T) {
 	}
 }
 
-// If a signal ends a command that `locker run` has not passed on, a message says so. Otherwise cron
-// would have nothing to mail about a backup that has used up the memory.
+// If the command is killed by a signal that `locker run` didn't forward, a message reports it,
+// unless the signal is a routine one such as SIGTERM or SIGPIPE. Without the message, cron would
+// have nothing to mail about a backup that ran out of memory.
 func TestKilled_Message(t *testing.T) {
 	t.Parallel()
 	for script, c := range map[string]struct {
@@ -97,8 +99,8 @@ func TestKilled_Message(t *testing.T) {
 	require.Equal(t, "ready\nlocker: the command was killed because `locker run` died\n", p.all(t))
 }
 
-// A process that hangs in the kernel, as on a dead NFS server, is named. Here a frozen cgroup keeps
-// it there.
+// `locker run` names any process that is stuck in the kernel, for example on a dead NFS server. The
+// test simulates that with a frozen cgroup.
 func TestKilled_Hangs(t *testing.T) {
 	t.Parallel()
 	group := fmt.Sprintf("/sys/fs/cgroup/freezer/locker-test-%d", os.Getpid())
@@ -119,11 +121,11 @@ func TestKilled_Hangs(t *testing.T) {
 	p.awaitOutput(t, "waiting for processes that are stuck in the kernel")
 	require.Regexp(t, `survived SIGKILL: \d+ \(sh\)`, p.output.String())
 	require.Equal(t, 74, p.status(t))
-	require.NoError(t, state("THAWED")) // the frozen processes have the output open
+	require.NoError(t, state("THAWED")) // the frozen processes keep the output open
 	require.Regexp(t, `gave up on processes that are stuck in the kernel and may still complete a write: \d+ \(sh\)`, p.all(t))
 }
 
-// childrenOf are the processes that a process has started.
+// childrenOf returns the PIDs of p's children.
 func childrenOf(p *process) (pids []string) {
 	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", p.Process.Pid))
 	for _, file := range tasks {
@@ -133,7 +135,8 @@ func childrenOf(p *process) (pids []string) {
 	return pids
 }
 
-// awaitChildren waits until a process has started as many others. It is a matter of a millisecond.
+// awaitChildren blocks until p has n children. It polls rapidly, because its callers need to hit a
+// window of about a millisecond.
 func awaitChildren(t *testing.T, p *process, n int) {
 	t.Helper()
 	for len(childrenOf(p)) < n {
@@ -145,8 +148,9 @@ func awaitChildren(t *testing.T, p *process, n int) {
 	}
 }
 
-// A `locker run` that is stopped when its command is about to begin, and its guard may not know of
-// it yet: the command does not begin, or has ended before another has the lock.
+// `locker run` is stopped just as its command is about to start, possibly before the guard has been
+// told about it. The command either never starts, or is dead before another client acquires the
+// lock.
 func TestStopped_AtTheStart(t *testing.T) {
 	t.Parallel()
 	for range 6 {
@@ -163,7 +167,8 @@ func TestStopped_AtTheStart(t *testing.T) {
 	}
 }
 
-// If the lock is lost, ssh ends, and without -tt its command goes on.
+// Losing the lock kills ssh, but without -tt the remote command keeps running, so `locker run`
+// prints a warning.
 func TestKilled_SSH(t *testing.T) {
 	t.Parallel()
 	ssh := filepath.Join(t.TempDir(), "ssh")

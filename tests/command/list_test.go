@@ -12,7 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// onScreen returns what a command prints on a terminal.
+// onScreen runs `locker` on a terminal, and returns its output.
 func onScreen(t *testing.T, args ...string) string {
 	t.Helper()
 	master, slave := newTerminal(t)
@@ -21,7 +21,8 @@ func onScreen(t *testing.T, args ...string) string {
 	return strings.ReplaceAll(p.all(t), "\r", "")
 }
 
-// Under watch(1), the list is the one of a terminal. A script that watch(1) runs gets the table.
+// Under watch(1), `locker list` uses its terminal format. If watch(1) runs a script that pipes the
+// output, the script still gets the table.
 func TestList_Watched(t *testing.T) {
 	t.Parallel()
 	bash, err := exec.LookPath("bash")
@@ -44,7 +45,8 @@ func TestList_Watched(t *testing.T) {
 	require.Equal(t, want, p.all(t))
 }
 
-// The list shows which jobs have run, and when. A script gets them only if it asks.
+// On a terminal, `locker list` shows which jobs have run and when. Scripts get jobs only with
+// -jobs.
 func TestList_Jobs(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -68,8 +70,8 @@ $`, strings.ReplaceAll(onScreen(t, "list", name+"/"), name, "NAME"))
 	require.Empty(t, lines("-json"))
 }
 
-// A pattern finds its locks, and a person who leaves out the prefix of a name gets that name. The
-// terminal shows it so that it can be pasted.
+// `locker list` accepts glob patterns, and suggests the full name to a user who omits its prefix.
+// On a terminal, names are quoted so that they can be pasted into a shell.
 func TestList_Similar(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -91,7 +93,7 @@ func TestList_Similar(t *testing.T) {
 	require.Contains(t, onScreen(t, "list", name+"-none"), "no locks or jobs found with prefix "+name+"-none\n")
 }
 
-// The list says that a holder has not renewed its lease for long.
+// `locker list` marks a holder as unresponsive if its lease hasn't been renewed for a while.
 func TestList_Unresponsive(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()

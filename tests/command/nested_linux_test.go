@@ -11,9 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// If two scripts wait for each other's lock, the list on their host shows that: it names each
-// script as the holder of one lock, and as the one that has started the run that waits for the
-// other.
+// If two scripts deadlock on each other's locks, `locker list` on their host shows the cycle: each
+// script appears as the holder of one lock, and as the parent of the waiter for the other.
 func TestNested_OtherOrder(t *testing.T) {
 	t.Parallel()
 	host, err := os.Hostname()

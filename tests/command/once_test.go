@@ -13,8 +13,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// Of several hosts one runs a job for a tick, also if the others come later. A run that fails
-// leaves the tick to the next host.
+// Only one of several hosts runs a job for a given tick, even if the others start later. A failed
+// run leaves the tick for the next host.
 func TestOnce(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -49,7 +49,7 @@ func TestOnce(t *testing.T) {
 	require.Equal(t, "runs", output)
 }
 
-// A number, such as that of a pipeline, is compared with the last number, and never with a time.
+// A numeric tick, such as a pipeline ID, is compared only with another number, never with a time.
 func TestOnce_Number(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName() + " web"
@@ -68,8 +68,8 @@ func TestOnce_Number(t *testing.T) {
 	}
 }
 
-// The number of a week begins again in January. Then the job would not run for a year, so even a
-// run without -verbose says why.
+// Week numbers wrap around in January, after which the job would be skipped for a year, so
+// `locker run` explains the skip even without -verbose.
 func TestOnce_Week(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -81,7 +81,7 @@ func TestOnce_Week(t *testing.T) {
 	}
 }
 
-// lastRun stores the last finished run of a job.
+// lastRun writes the record of a job's last successful run.
 func lastRun(t *testing.T, name string, tick, began time.Time) {
 	t.Helper()
 	t.Cleanup(func() { forget(t, name) })
@@ -91,8 +91,8 @@ func lastRun(t *testing.T, name string, tick, began time.Time) {
 	require.NoError(t, err)
 }
 
-// If a window contains midnight, a daily job runs twice in a night, and the second run says what to
-// do.
+// If a daily job's window spans midnight, the job can run twice in one night. The second run
+// suggests the fix.
 func TestOnce_Midnight(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -102,7 +102,7 @@ func TestOnce_Midnight(t *testing.T) {
 	require.Regexp(t, "^locker: "+name+" also ran 2h ago, .* -from 12h\nruns\n$", p.all(t))
 }
 
-// A job that hangs keeps all hosts from the next runs. From the second interval on, they say so
+// A hung job blocks its later runs on every host. From the second interval on, those runs report it
 // even with -busy-status.
 func TestOnce_Hangs(t *testing.T) {
 	t.Parallel()
@@ -119,7 +119,7 @@ func TestOnce_Hangs(t *testing.T) {
 	require.Regexp(t, "^locker: "+name+" is held by db-3:99; the holder may be hung, and the job is overdue: it last succeeded at .* by db-1:1\n$", p.all(t))
 }
 
-// The date of today is a tick in each time zone. A daily job runs once on that day.
+// Today's date is a valid tick in every time zone, and it is the same tick that -every 24h uses.
 func TestOnce_Today(t *testing.T) {
 	t.Parallel()
 	for _, zone := range []string{"Pacific/Kiritimati", "Europe/Helsinki", "Pacific/Pago_Pago"} {
@@ -143,8 +143,8 @@ func TestOnce_Today(t *testing.T) {
 	}
 }
 
-// With TZ in the notation of POSIX, days begin when date(1) says so. A misspelt zone is an error if
-// the day depends on it.
+// With a POSIX-style TZ, days start at the same time as for date(1). A misspelled zone is an error,
+// but only if the tick depends on it.
 func TestOnce_Zone(t *testing.T) {
 	t.Parallel()
 	for zone, runs := range map[string][]struct {
@@ -172,7 +172,7 @@ func TestOnce_Zone(t *testing.T) {
 	}
 }
 
-// A host whose clock shows 1970 does not run a job, and does not make others repeat it.
+// A host whose clock is set to 1970 neither runs the job nor makes other hosts repeat it.
 func TestOnce_Clock(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -189,7 +189,7 @@ func TestOnce_Clock(t *testing.T) {
 	}
 }
 
-// Programs that call Client.Once share the ticks with the command.
+// Client.Once and the CLI share a job's ticks.
 func TestOnce_Library(t *testing.T) {
 	t.Parallel()
 	name, tick := etcdtest.NewName(), time.Date(2024, 5, 1, 12, 0, 0, 0, time.UTC)
@@ -213,7 +213,7 @@ func TestOnce_Library(t *testing.T) {
 	require.False(t, once(tick.Add(time.Minute)))
 }
 
-// With -every a job runs once in each interval.
+// With -every, a job runs once per interval.
 func TestOnce_Every(t *testing.T) {
 	t.Parallel()
 	name, ran := etcdtest.NewName(), 0
@@ -232,7 +232,8 @@ func TestOnce_Every(t *testing.T) {
 	}
 }
 
-// A key that is not the last tick is an error, and the job does not run.
+// If the job's key holds something other than a tick, or a tick in the future, `locker run` fails
+// without running the job.
 func TestOnce_ForeignKey(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -250,7 +251,7 @@ func TestOnce_ForeignKey(t *testing.T) {
 	}
 }
 
-// forget deletes what is known of the last run of a job.
+// forget deletes a job's record.
 func forget(t *testing.T, name string) {
 	_, err := etcdtest.Connect(t, machines).Delete(context.Background(), name+"/.once", clientv3.WithPrefix())
 	require.NoError(t, err)

@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// In `locker run NAME -- pg_dump >db.sql`, the shell empties the file even if the command does not
-// run. Then a message says so, and the exit status stays.
+// In `locker run NAME -- pg_dump >db.sql`, the shell truncates the file even if the command doesn't
+// run. `locker run` warns about that, but doesn't change its exit status.
 func TestEmptiedOutput(t *testing.T) {
 	t.Parallel()
 	done, busy := etcdtest.NewName(), etcdtest.NewName()
@@ -26,9 +26,9 @@ func TestEmptiedOutput(t *testing.T) {
 		`"$0" run -once 2020-02-03 "$1" -- echo dump | cat`:                      false,
 		`"$0" run -once 2020-02-03 "$1" -- sh -c 'echo dump >"$0"' "$3"`:         false,
 		`"$0" run "$1-free" -- true >"$3"`:                                       false,
-		`(exec >"$3"; "$0" run -once 2020-02-03 "$1" -- echo dump; true)`:        false, // the log of a script
+		`(exec >"$3"; "$0" run -once 2020-02-03 "$1" -- echo dump; true)`:        false, // a script's log
 		`("$0" run -once 2020-02-03 "$1" -- echo; true) | cat >"$3"`:             false,
-		// A process that reads what it has written ends no pipeline.
+		// A process that reads its own output forms a pipeline with no end.
 		`exec 4<> <(:); sleep 300 <&4 >&4 & "$0" run -once 2020-02-03 "$1" -- echo >&4; kill $!`: false,
 	} {
 		file := filepath.Join(t.TempDir(), "db.sql")
@@ -43,7 +43,7 @@ func TestEmptiedOutput(t *testing.T) {
 	}
 }
 
-// If what a command prints cannot be written, its exit status says so.
+// A subcommand fails if it can't write its output.
 func TestOutput_Full(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()

@@ -18,17 +18,18 @@ import (
 
 const trials = 20
 
-// stubborn is a command that ignores SIGTERM and has forked.
+// stubborn returns a script that ignores SIGTERM and has a background child.
 func stubborn(l *life) string { return l.script() + "trap '' TERM; sleep 300 & sleep 300" }
 
-// The command that runs under a lock is dead before another can have the lock, every time; and
-// under the same faults, at the same moments, one that runs under `etcdctl lock` is not.
+// In every trial, a partitioned `locker run` kills its command before another client can acquire
+// the lock. As a control, `etcdctl lock` gets the same faults at the same moments, and must fail to
+// do so at least once.
 func TestPartition(t *testing.T) {
 	t.Parallel()
 	const ttl = 5 * time.Second
 	session, err := concurrency.NewSession(etcdtest.Connect(t, machines))
 	require.NoError(t, err)
-	var both atomic.Int32 // trials in which etcdctl's command ran while another had the lock
+	var both atomic.Int32 // trials in which etcdctl's command overlapped with the next holder
 	var running sync.WaitGroup
 	for i := range trials {
 		n := etcdtest.NewNetwork(t, machines)
@@ -41,7 +42,7 @@ func TestPartition(t *testing.T) {
 		etcdtest.ReceiveWithin(t, ours.began, soon)
 		etcdtest.ReceiveWithin(t, theirs.began, soon)
 		overlap := rival(t, name, ours)
-		running.Go(func() { // at moments all over three renewal intervals
+		running.Go(func() { // spreads the faults over three keepalive intervals
 			time.Sleep(ttl * time.Duration(i) / trials)
 			fault := etcdtest.Partitions[[]string{"both ways", "responses delivered late", "slow responses, then none"}[i%3]]
 			fault(n, ttl)
@@ -68,7 +69,7 @@ func TestPartition(t *testing.T) {
 	require.NotZero(t, both.Load(), "etcdctl lock never overlapped, so these faults prove nothing")
 }
 
-// SIGTERM comes in time for a command that needs all of the grace.
+// SIGTERM arrives early enough for a command that needs most of the grace period to stop.
 func TestPartition_Grace(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
@@ -83,7 +84,7 @@ func TestPartition_Grace(t *testing.T) {
 	require.Contains(t, p.all(t), "stopped in order")
 }
 
-// A partition that ends before the grace begins is not felt.
+// A partition that heals before the grace period starts has no effect.
 func TestPartition_Short(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
@@ -91,14 +92,14 @@ func TestPartition_Short(t *testing.T) {
 	p := start(t, n.Endpoints(), "run", "-ttl", "15s", name, "--", "sh", "-c", l.script()+"sleep 10; echo undisturbed")
 	etcdtest.ReceiveWithin(t, l.began, soon)
 	n.Swallow()
-	time.Sleep(2 * time.Second) // the partition lasts so long
+	time.Sleep(2 * time.Second) // the length of the partition
 	n.Heal()
 	require.Zero(t, p.status(t))
 	require.Equal(t, "undisturbed", strings.TrimSpace(p.all(t)))
 }
 
-// Where etcd does not answer when a command has ended, `locker run` says that the lock is not free
-// yet, also if the lease ends before it gives up.
+// If etcd is unreachable when the command exits, `locker run` warns that the lock is still held,
+// even if the lease expires before it gives up on the release.
 func TestPartition_AtTheEnd(t *testing.T) {
 	t.Parallel()
 	for _, ttl := range []string{"3s", "60s"} {

@@ -10,7 +10,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// A command that loses its lock because the password of its user was changed says so.
+// If a password change causes the lock to be lost, `locker run` reports that cause.
 func TestPassword_Changed(t *testing.T) {
 	t.Parallel()
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
@@ -26,8 +26,9 @@ func TestPassword_Changed(t *testing.T) {
 	require.Contains(t, p.all(t), "authentication failed")
 }
 
-// If a user has no right to the key of the last tick, the error names it, before or after the
-// command. The right to that key is enough for a job.
+// If the user has no permission on the key that records the tick, the error names that key when
+// reading it fails, and warns of a repeat when writing it fails. A job runs without permission on
+// the rest of its record.
 func TestPassword_TickPermissions(t *testing.T) {
 	t.Parallel()
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
@@ -52,7 +53,8 @@ func TestPassword_TickPermissions(t *testing.T) {
 	require.Contains(t, p.all(t), "runs\nlocker: echo succeeded, but the tick may not have been recorded, so it may run again: ")
 
 	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", clientv3.PermissionType(clientv3.PermReadWrite)))
-	must(root.RoleGrantPermission(ctx, "jobs", "job/.waiting/", clientv3.GetPrefixRangeEnd("job/.waiting/"), clientv3.PermissionType(clientv3.PermReadWrite))) // a busy etcd may send a run to the queue
+	// If etcd is busy, a run may have to join the queue.
+	must(root.RoleGrantPermission(ctx, "jobs", "job/.waiting/", clientv3.GetPrefixRangeEnd("job/.waiting/"), clientv3.PermissionType(clientv3.PermReadWrite)))
 	for _, prints := range []string{"runs\n", ""} {
 		p := start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "run", "-once", "2024-05-01", "job", "--", "echo", "runs")
 		require.Zero(t, p.status(t))
@@ -62,17 +64,18 @@ func TestPassword_TickPermissions(t *testing.T) {
 	require.Contains(t, p.all(t), "no permission to read job/.once/run")
 }
 
-// Etcd is busy for long if many runs log in at once. With -wait, a run gives it more time after
-// each attempt.
+// Logins are slow when many runs start at the same time. With -wait, `locker run` allows more time
+// for each successive attempt.
 func TestPassword_SlowLogin(t *testing.T) {
 	t.Parallel()
-	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=12"}}).Endpoints() // a login takes a quarter of a second
+	// With this bcrypt cost, a login takes a quarter of a second.
+	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=12"}}).Endpoints()
 	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
 	login := []string{"--user", "root:" + etcdtest.PasswordOf("root"), "--dial-timeout", "50ms", "run"}
 	p := start(t, endpoints, append(login, "job", "--", "true")...)
 	require.Equal(t, 69, p.status(t))
 	require.Contains(t, p.all(t), "if many clients authenticate at the same time, increase --dial-timeout (currently 50ms)")
 	p = start(t, endpoints, append(login, "-wait", "5m", "job", "--", "true")...)
-	etcdtest.ReceiveWithin(t, p.ended, 3*time.Minute) // on a busy machine
+	etcdtest.ReceiveWithin(t, p.ended, 3*time.Minute) // generous, for busy machines
 	require.Zero(t, p.status(t))
 }

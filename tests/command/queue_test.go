@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Of many runs of one name each has its turn, and no two at once.
+// Concurrent runs with the same name each get a turn, and never overlap.
 func TestQueue(t *testing.T) {
 	t.Parallel()
 	const runs = 20
@@ -38,7 +38,7 @@ func TestQueue(t *testing.T) {
 	require.True(t, slices.IsSorted(tokens), "%v", tokens)
 }
 
-// Runs with several names in different orders do not block each other, and hold all of them.
+// Runs that list the same names in different orders don't deadlock, and each holds all its locks.
 func TestQueue_SeveralNames(t *testing.T) {
 	t.Parallel()
 	dir, a, b := t.TempDir(), etcdtest.NewName()+"-a", etcdtest.NewName()+"-b"
@@ -54,7 +54,7 @@ func TestQueue_SeveralNames(t *testing.T) {
 	}
 }
 
-// An outage that outlasts the lease of one that waits costs it its place in the queue, and no more.
+// If a waiter's lease expires during an outage, it loses only its place in the queue.
 func TestQueue_Outage(t *testing.T) {
 	t.Parallel()
 	n, name, l := etcdtest.NewNetwork(t, machines), etcdtest.NewName(), newLife(t)
@@ -70,8 +70,8 @@ func TestQueue_Outage(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// A run that waits for a lock does not hold the later ones. Otherwise two runs could block each
-// other.
+// A run that is waiting for one lock doesn't hold the locks that sort after it, since that could
+// deadlock two runs.
 func TestQueue_LaterNames(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -82,7 +82,7 @@ func TestQueue_LaterNames(t *testing.T) {
 	require.Zero(t, start(t, machines, "run", "-wait", "20", name+"-c", "--", "true").status(t))
 }
 
-// A run that loses a lock while it waits for the next one begins again, and does not wait on.
+// A run that loses one lock while it waits for the next starts over instead of continuing to wait.
 func TestQueue_Lost(t *testing.T) {
 	t.Parallel()
 	a, b := etcdtest.NewName()+"-a", etcdtest.NewName()+"-b"
@@ -97,7 +97,7 @@ func TestQueue_Lost(t *testing.T) {
 	require.Contains(t, p.all(t), "it runs\n")
 }
 
-// -wait takes a lock that comes free in time, and -try one that is free.
+// -wait acquires a lock that is released in time, and -try acquires one that is free.
 func TestQueue_WaitAndTry(t *testing.T) {
 	t.Parallel()
 	name, l := etcdtest.NewName(), newLife(t)

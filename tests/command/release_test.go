@@ -13,12 +13,13 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Ctrl-C does not keep the lock of a dead holder taken for longer than its lease.
+// Pressing Ctrl-C during `locker release -force` doesn't keep a dead holder's lock held for longer
+// than the holder's own lease.
 func TestRelease_Interrupted(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	etcd := etcdtest.Connect(t, machines)
-	lease, err := etcd.Grant(t.Context(), 8) // that no client renews
+	lease, err := etcd.Grant(t.Context(), 8) // never renewed
 	require.NoError(t, err)
 	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
 	require.NoError(t, err)
@@ -36,7 +37,7 @@ func TestRelease_Interrupted(t *testing.T) {
 	require.Contains(t, p.all(t), "it was taken away")
 }
 
-// The second Ctrl-C ends the program at once.
+// A second Ctrl-C makes `locker release` exit immediately.
 func TestRelease_InterruptedTwice(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -53,7 +54,8 @@ func TestRelease_InterruptedTwice(t *testing.T) {
 	require.Equal(t, -1, p.status(t), "the second SIGINT must kill the process")
 }
 
-// A holder that has noticed its loss has a second to end its work. Then the lock becomes free.
+// Once the holder has noticed the loss, it gets one second to stop its work before the lock is
+// freed.
 func TestRelease_Ending(t *testing.T) {
 	t.Parallel()
 	etcd := etcdtest.Connect(t, machines)
@@ -61,7 +63,8 @@ func TestRelease_Ending(t *testing.T) {
 		closes bool
 		least  time.Duration
 	}{
-		"keeps running": {false, 4 * time.Second}, // a client with a TTL of 9 s notices the loss within 3 s
+		// A client with a 9 s TTL notices the loss within 3 s.
+		"keeps running": {false, 4 * time.Second},
 		"closes":        {true, time.Second},
 	} {
 		t.Run(what, func(t *testing.T) {
@@ -71,9 +74,9 @@ func TestRelease_Ending(t *testing.T) {
 			defer holder.Close()
 			name := etcdtest.NewName()
 			require.NoError(t, holder.Lock(name, "holder", nil).Err)
-			require.NoError(t, holder.Lock(name+"/other", "holder", nil).Err) // it keeps the lease
+			require.NoError(t, holder.Lock(name+"/other", "holder", nil).Err) // keeps the lease alive
 			p := start(t, machines, "release", "-force", name)
-			var held time.Time // when the holder had the lock, at least
+			var held time.Time // when the holder was last seen to have the lock
 			etcdtest.EventuallyWithin(t, soon, "the lock is free", func() bool {
 				now := time.Now()
 				resp, err := etcd.Get(t.Context(), name)
@@ -91,7 +94,7 @@ func TestRelease_Ending(t *testing.T) {
 	}
 }
 
-// The command that release prints takes the lock from the holder that it names, and from no later
+// The command that `locker release` suggests evicts only the holder that it named, never a later
 // one.
 func TestRelease_Token(t *testing.T) {
 	t.Parallel()
@@ -119,7 +122,8 @@ func TestRelease_Token(t *testing.T) {
 	require.Equal(t, 74, next.status(t))
 }
 
-// A holder that goes on after its loss may have a process that cannot be killed.
+// `locker release` warns if the holder keeps renewing its lease after the loss, because it may have
+// a process that can't be killed.
 func TestRelease_Stuck(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -127,7 +131,7 @@ func TestRelease_Stuck(t *testing.T) {
 	require.NoError(t, err)
 	defer c.Close()
 	require.NoError(t, c.Lock(name, "stuck", nil).Err)
-	require.NoError(t, c.Lock(name+"/other", "stuck", nil).Err) // it keeps the lease
+	require.NoError(t, c.Lock(name+"/other", "stuck", nil).Err) // keeps the lease alive
 	p := start(t, machines, "release", "-force", name)
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "processes may have survived SIGKILL")

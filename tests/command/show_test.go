@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// awaitList waits until `locker list -json` of a name prints a text.
+// awaitList blocks until the output of `locker list -json NAME` contains text.
 func awaitList(t *testing.T, name, text string) {
 	t.Helper()
 	etcdtest.EventuallyWithin(t, soon, "the list contains "+text, func() bool {
@@ -46,7 +46,8 @@ func TestRelease_WithoutLease(t *testing.T) {
 	require.Zero(t, start(t, machines, "run", "-try", name, "--", "true").status(t))
 }
 
-// The job of the old holder has ended before another client gets the lock that was taken away.
+// After a forced release, the previous holder's command is dead before another client acquires the
+// lock.
 func TestRelease_NoOverlap(t *testing.T) {
 	t.Parallel()
 	for what, fault := range map[string]func(etcdtest.Network){
@@ -68,7 +69,8 @@ func TestRelease_NoOverlap(t *testing.T) {
 	}
 }
 
-// While etcd has no space left, an operator can free a lock, as with etcdctl del.
+// An operator can force-release a lock even while etcd is out of space, when etcdctl del also
+// works.
 func TestRelease_NoSpace(t *testing.T) {
 	t.Parallel()
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
@@ -88,7 +90,7 @@ func TestRelease_NoSpace(t *testing.T) {
 	require.Equal(t, 1, start(t, endpoints, "get", "job").status(t))
 }
 
-// On a terminal, the list has a line for each client, and fits into 80 columns.
+// On a terminal, `locker list` prints one line per client, and fits in 80 columns.
 func TestList_Terminal(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -148,7 +150,7 @@ NAME/d/.slots/replicas/.slots/#\d+ held by web-3
 $`, words(list()))
 }
 
-// A name with spaces is one word in the list.
+// `locker list` quotes a name that contains spaces.
 func TestList_Spaces(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName() + " of two words"
@@ -157,7 +159,7 @@ func TestList_Spaces(t *testing.T) {
 	require.Contains(t, p.all(t), "\n\""+name+"\"  ")
 }
 
-// What LOCKER_DEBUG=1 logs is not among the output.
+// The logs that LOCKER_DEBUG=1 enables don't go to standard output.
 func TestList_Debug(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
@@ -175,7 +177,7 @@ func TestListGetWatchRelease(t *testing.T) {
 	forPeople := start(t, machines, "watch", name)
 	forPeople.awaitOutput(t, "is free")
 
-	// Its value would do something to a terminal.
+	// The value contains a terminal escape sequence.
 	p := start(t, machines, "run", "-value", "a\x1b[31mlien", "-ttl", "3s", name, "--", "sh", "-c", stubborn(l))
 	etcdtest.ReceiveWithin(t, l.began, soon)
 	watching.awaitOutput(t, `"value":"a\u001b[31mlien"`)
@@ -199,13 +201,15 @@ func TestListGetWatchRelease(t *testing.T) {
 	require.Contains(t, forced.all(t), "lien")
 	watching.awaitOutput(t, `"value":"locker release on `)
 	require.Zero(t, next.status(t))
-	require.Equal(t, 74, p.status(t)) // its command ignores SIGTERM, and is killed as soon as the deletion is seen
+	// The command ignores SIGTERM, and is killed as soon as the loss is noticed.
+	require.Equal(t, 74, p.status(t))
 	etcdtest.ReceiveWithin(t, l.over, soon)
 	watching.awaitOutput(t, `"value":"next"`)
 	require.NoError(t, watching.Process.Signal(unix.SIGTERM))
 }
 
-// A script gets a value as it is. Only a terminal gets it quoted, if it has control characters.
+// `locker get` prints a value verbatim, except that on a terminal it quotes one that contains
+// control characters.
 func TestGet(t *testing.T) {
 	t.Parallel()
 	c, err := locker.New(machines, 5, 60, t.Context())
@@ -227,7 +231,7 @@ func TestGet(t *testing.T) {
 	}
 }
 
-// A watch ends when its output has no reader any more. Until then nothing may change.
+// `locker watch` exits when the reader of its output does, even if the lock never changes again.
 func TestWatch_NoReader(t *testing.T) {
 	t.Parallel()
 	p := launch(t, shell(`set -o pipefail; "$0" watch "$1" | grep -m 1 free`, program, etcdtest.NewName()), machines)
@@ -235,7 +239,7 @@ func TestWatch_NoReader(t *testing.T) {
 	require.Contains(t, p.all(t), "is free")
 }
 
-// A semaphore is free if no slot is taken.
+// `locker watch` reports a semaphore as free only when none of its slots is held.
 func TestWatch_Semaphore(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()

@@ -22,12 +22,14 @@ func (p *process) awaitOutput(t *testing.T, text string) {
 	etcdtest.EventuallyWithin(t, soon, "the process prints "+text, func() bool { return strings.Contains(p.output.String(), text) })
 }
 
-// Signals go to the command and to all that it has started in its group. The guard survives signals
-// that systemd may send to all processes of a service.
+// Signals are forwarded to the command's whole process group. The guard survives the signals that
+// systemd may send to every process in a service.
 func TestSignals(t *testing.T) {
 	t.Parallel()
 	ignored := make(chan os.Signal, 1)
-	signal.Notify(ignored, unix.SIGINT, unix.SIGHUP, unix.SIGQUIT) // otherwise the command ignores what nohup or a shell has made this process ignore
+	// Handle these signals, so that the command doesn't inherit them as ignored from nohup or a
+	// shell.
+	signal.Notify(ignored, unix.SIGINT, unix.SIGHUP, unix.SIGQUIT)
 	t.Cleanup(func() { signal.Stop(ignored) })
 	for s, name := range map[syscall.Signal]string{
 		unix.SIGINT: "INT", unix.SIGTERM: "TERM", unix.SIGHUP: "HUP", unix.SIGQUIT: "QUIT", unix.SIGABRT: "ABRT", unix.SIGUSR1: "USR1", unix.SIGUSR2: "USR2",
@@ -48,7 +50,7 @@ func TestSignals(t *testing.T) {
 	}
 }
 
-// A signal that comes when the command is about to begin is not lost.
+// A signal that arrives just before the command starts is not lost.
 func TestSignals_AtTheStart(t *testing.T) {
 	t.Parallel()
 	for range 6 {
@@ -59,7 +61,7 @@ func TestSignals_AtTheStart(t *testing.T) {
 	}
 }
 
-// A signal ends the wait for a lock, and nothing is left of it.
+// A signal cancels the wait for a lock, and the queue entry is removed.
 func TestSignals_Waiting(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -72,8 +74,8 @@ func TestSignals_Waiting(t *testing.T) {
 	awaitList(t, name, `"waiters":[]`)
 }
 
-// The terminal is the command's: it reads what is typed, and gets Ctrl-C, and Ctrl-Z can't suspend
-// it. Afterwards the terminal is the shell's again.
+// The command gets the terminal: it reads input and receives Ctrl-C, but Ctrl-Z can't suspend it.
+// The shell gets the terminal back afterward.
 func TestTerminal(t *testing.T) {
 	t.Parallel()
 	awake := filepath.Join(t.TempDir(), "awake")
@@ -84,7 +86,7 @@ func TestTerminal(t *testing.T) {
 		while :; do sleep 0.05; done' "$2"
 		echo "status $?"; read line; echo "shell read $line"`, program, etcdtest.NewName(), awake)
 	p.awaitOutput(t, "started")
-	write("\x1a") // before the command has asked for the terminal
+	write("\x1a") // Ctrl-Z, before the command first reads from the terminal
 	p.awaitOutput(t, "can't be suspended")
 	require.NoError(t, os.WriteFile(awake, nil, 0o600))
 	write("one\n")
@@ -97,8 +99,8 @@ func TestTerminal(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// Ctrl-C ends a script, and not only the step that runs under a lock or waits for one. Elsewhere
-// than on a terminal the status says it.
+// Ctrl-C aborts the whole script, not just the step that holds or waits for a lock. Without a
+// terminal, SIGINT is reported through the exit status instead.
 func TestTerminal_AbortsScript(t *testing.T) {
 	t.Parallel()
 	busy := etcdtest.NewName()
@@ -115,7 +117,7 @@ func TestTerminal_AbortsScript(t *testing.T) {
 	require.Equal(t, 128+2, p.status(t))
 }
 
-// A command that exits with 130 by itself does not end the script, because no one has pressed
+// A command that exits with status 130 on its own doesn't abort the script, because no one pressed
 // Ctrl-C.
 func TestTerminal_Status130(t *testing.T) {
 	t.Parallel()
@@ -124,7 +126,8 @@ func TestTerminal_Status130(t *testing.T) {
 	require.Contains(t, p.all(t), "status 130, next step")
 }
 
-// Ctrl-C goes to the command only. Even then `locker run` does not wait for a silent etcd.
+// After Ctrl-C, `locker run` doesn't wait long for an unresponsive etcd, even though only the
+// command receives the signal.
 func TestTerminal_Unresponsive(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
@@ -137,7 +140,7 @@ func TestTerminal_Unresponsive(t *testing.T) {
 	require.Less(t, time.Since(pressed), 5*time.Second)
 }
 
-// A pager that shows the output of a command has the terminal.
+// A pager that the command's output is piped into keeps the terminal.
 func TestTerminal_Pager(t *testing.T) {
 	t.Parallel()
 	p, write := onTerminal(t, `set -m
@@ -155,7 +158,7 @@ func TestTerminal_Pager(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// onTerminal runs a script of bash on a terminal, and what write writes is typed there.
+// onTerminal runs a bash script on a new terminal. write types text on that terminal.
 func onTerminal(t *testing.T, args ...string) (p *process, write func(string)) {
 	t.Helper()
 	master, slave := newTerminal(t)
@@ -166,7 +169,7 @@ func onTerminal(t *testing.T, args ...string) (p *process, write func(string)) {
 	}
 }
 
-// launchOn starts a program on a terminal of its own.
+// launchOn starts a program in a new session, with slave as its controlling terminal.
 func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
 	t.Helper()
 	cmd := exec.Command(argv[0], argv[1:]...)
@@ -178,7 +181,7 @@ func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
 	return p
 }
 
-// A command that asks its terminal, whatever standard input is, gets it.
+// A command can read from /dev/tty even if its standard input is redirected.
 func TestTerminal_DevTTY(t *testing.T) {
 	t.Parallel()
 	p, write := onTerminal(t, `"$0" run "$1" -- sh -c 'read line </dev/tty; echo "command read $line"' </dev/null
@@ -190,8 +193,8 @@ func TestTerminal_DevTTY(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// A command in the background that has asked the terminal goes on when it is put into the
-// foreground.
+// A background command that was stopped for reading from the terminal resumes when it is brought to
+// the foreground.
 func TestTerminal_Foreground(t *testing.T) {
 	t.Parallel()
 	asked := filepath.Join(t.TempDir(), "asked")
@@ -213,7 +216,7 @@ func TestTerminal_Foreground(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// A wait on a terminal says who holds the lock, and how many stand before us.
+// On a terminal, a waiting run shows the holder and its own position in the queue.
 func TestTerminal_Waiting(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -225,7 +228,7 @@ func TestTerminal_Waiting(t *testing.T) {
 	p.awaitOutput(t, "held by first; 1 ahead in the queue")
 }
 
-// A terminal whose output is stopped, as by Ctrl-S, stops neither the wait nor the command.
+// Suspending the terminal's output, as Ctrl-S does, blocks neither the wait nor the command.
 func TestTerminal_WaitingStopped(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -241,7 +244,7 @@ func TestTerminal_WaitingStopped(t *testing.T) {
 	awaitList(t, name, `"waiters":[{"value":"stopped"`)
 	master, slave = newTerminal(t)
 	later := launchOn(t, master, slave, program, "run", name, "--", "true")
-	later.awaitOutput(t, "1 ahead in the queue") // so the first has tried to say it, too
+	later.awaitOutput(t, "1 ahead in the queue") // by now, the first waiter has tried to print too
 
 	require.NoError(t, holder.Unlock())
 	require.Zero(t, p.status(t))
@@ -249,15 +252,15 @@ func TestTerminal_WaitingStopped(t *testing.T) {
 	require.Empty(t, p.output.String())
 }
 
-// A command that is killed cannot restore the settings of the terminal, and leaves them to the
-// shell as they were. Other commands may change them.
+// A killed command can't restore the terminal settings, so locker restores them for the shell. If
+// the command exits normally, its changes are kept.
 func TestTerminal_Settings(t *testing.T) {
 	t.Parallel()
 	for then, settings := range map[string]string{
-		`exec "$0" release -force "$1"`:    "icanon echo ", // a shell that belongs to the command
+		`exec "$0" release -force "$1"`:    "icanon echo ", // in the command's own process group
 		`kill -KILL $$`:                    "icanon echo ",
-		`set -m; "$0" release -force "$1"`: "icanon echo ", // a job with a process group of its own
-		`kill -KILL $PPID; exec sleep 300`: "icanon echo ", // the guard
+		`set -m; "$0" release -force "$1"`: "icanon echo ", // in a separate process group
+		`kill -KILL $PPID; exec sleep 300`: "icanon echo ", // kills the guard
 		`exit 3`:                           "-icanon -echo ",
 	} {
 		p, _ := onTerminal(t, `"$0" run -ttl 3 "$1" -- sh -c 'stty -icanon -echo; '"$2" "$0" "$1"
@@ -268,7 +271,7 @@ func TestTerminal_Settings(t *testing.T) {
 	}
 }
 
-// newTerminal returns both ends of a pseudo terminal.
+// newTerminal returns both ends of a pseudoterminal.
 func newTerminal(t *testing.T) (master, slave *os.File) {
 	t.Helper()
 	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A command starts also if the program was removed, as by an upgrade, while it waited for the lock.
+// The command starts even if the locker binary was removed during the wait, as in an upgrade.
 func TestStart_Removed(t *testing.T) {
 	t.Parallel()
 	copied := copyProgram(t)
@@ -24,9 +24,9 @@ func TestStart_Removed(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// copyProgram returns the path of a copy of the command in a folder of its own. Another process
-// writes the copy. If this one did, the processes of other tests could have the file open for a
-// moment, and it could not be executed.
+// copyProgram copies the locker binary into an otherwise empty directory, and returns its path. It
+// runs cp because if this process wrote the file, children forked by other tests could briefly
+// inherit the descriptor, and executing the file would fail with ETXTBSY.
 func copyProgram(t *testing.T) (path string) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), "locker")
@@ -34,7 +34,8 @@ func copyProgram(t *testing.T) (path string) {
 	return path
 }
 
-// A program that was built as docs/command.md says needs no other file, as in an empty image.
+// A binary built with CGO_ENABLED=0, as docs/command.md recommends for a scratch image, needs no
+// other files.
 func TestStart_EmptyImage(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "chroot"}
@@ -47,7 +48,7 @@ func TestStart_EmptyImage(t *testing.T) {
 	require.Contains(t, p.all(t), "locker ")
 }
 
-// A pid namespace may hold no process group of its own.
+// `locker run` works in a new PID namespace, where its process group's leader isn't visible.
 func TestStart_Namespace(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "--pid", "--fork"}
@@ -58,13 +59,14 @@ func TestStart_Namespace(t *testing.T) {
 	require.Zero(t, p.status(t))
 }
 
-// Systemd gives a service its process number in variables. The command finds its own number there,
-// and other numbers unchanged.
+// systemd passes a service its PID in environment variables. Where they hold the PID of
+// `locker run`, the command sees its own PID instead. Other PIDs are unchanged.
 func TestStart_Systemd(t *testing.T) {
 	t.Parallel()
 	for set, want := range map[string]string{
-		"WATCHDOG_PID=$$ LISTEN_PID=1 LISTEN_PIDFDID=7":    "0 1 7 \n",
-		"WATCHDOG_PID=$$ LISTEN_PID=$$ LISTEN_PIDFDID=7":   "0 own none \n", // the number of a pidfd of another process
+		"WATCHDOG_PID=$$ LISTEN_PID=1 LISTEN_PIDFDID=7": "0 1 7 \n",
+		// LISTEN_PIDFDID would identify the wrong process, so it is unset.
+		"WATCHDOG_PID=$$ LISTEN_PID=$$ LISTEN_PIDFDID=7":   "0 own none \n",
 		"WATCHDOG_PID=$$ LISTEN_PID=1 SYSTEMD_EXEC_PID=$$": "0 1 none own\n",
 	} {
 		p := launch(t, shell(`export `+set+`; exec "$0" run "$1" -- sh -c '
@@ -75,8 +77,8 @@ func TestStart_Systemd(t *testing.T) {
 	}
 }
 
-// Without /proc, as in a bare chroot, a command runs. If it is killed, what it leaves behind in its
-// process group ends at once.
+// A command runs without /proc, as in a bare chroot. If it is killed, the rest of its process group
+// is terminated promptly.
 func TestStart_NoProc(t *testing.T) {
 	t.Parallel()
 	unshare := []string{"--user", "--map-root-user", "--mount", "sh", "-c"}
@@ -89,7 +91,7 @@ func TestStart_NoProc(t *testing.T) {
 	require.Contains(t, p.all(t), "runs\n")
 }
 
-// Without PATH a command is found in the usual folders, as by execvp.
+// If PATH is unset, the command is looked up in the default directories, as with execvp.
 func TestStart_NoPath(t *testing.T) {
 	t.Parallel()
 	p := launch(t, shell(`unset PATH; exec "$0" run "$1" -- env`, program, etcdtest.NewName()), machines)
@@ -97,7 +99,7 @@ func TestStart_NoPath(t *testing.T) {
 	require.NotContains(t, p.all(t), "PATH=")
 }
 
-// A script without #! runs as under nohup and flock.
+// A script without a #! line runs, as it does under nohup and flock.
 func TestStart_Script(t *testing.T) {
 	t.Parallel()
 	p := start(t, machines, "run", etcdtest.NewName(), "--", executable(t, `echo "it runs $1"; exit 4`), "well")
@@ -105,7 +107,7 @@ func TestStart_Script(t *testing.T) {
 	require.Equal(t, "it runs well\n", p.all(t))
 }
 
-// A command that cannot be executed is an error before the wait for the lock.
+// A command that can't be executed is reported before waiting for the lock.
 func TestStart_NotExecutable(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -127,7 +129,7 @@ func TestStart_NotExecutable(t *testing.T) {
 	}
 }
 
-// executable returns a new file with this text.
+// executable writes text to a new executable file, and returns its path.
 func executable(t *testing.T, text string) (path string) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), fmt.Sprint("job", len(text)))

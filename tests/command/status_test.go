@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Every way to end has its exit status, and says why.
+// Every outcome has the expected exit status and message.
 func TestStatus(t *testing.T) {
 	t.Parallel()
 	closed := etcdtest.Refused(t)
@@ -22,7 +22,7 @@ func TestStatus(t *testing.T) {
 	t.Cleanup(web.Close)
 	for what, c := range map[string]struct {
 		endpoints []string
-		args      string // NAME: one that no other test uses
+		args      string // NAME is replaced with a unique lock name
 		status    int
 		message   string
 	}{
@@ -42,7 +42,8 @@ func TestStatus(t *testing.T) {
 		"user, port closed":  {nowhere, "--user a:b run -wait 3s NAME -- true", 69, "connection refused"},
 		"user, dial timeout": {nowhere, "--user a:b --dial-timeout 1s run -wait 3s NAME -- true", 69, "is not responding at http://" + closed + ": dial tcp " + closed + ": connect: connection refused"},
 		"no command":         {machines, "run NAME", 64, "expected NAME... -- COMMAND"},
-		"no dashes":          {machines, "run NAME backup --all", 64, "expected NAME... -- COMMAND"}, // as for flock
+		// Flock's syntax.
+		"no dashes":          {machines, "run NAME backup --all", 64, "expected NAME... -- COMMAND"},
 		"no name":            {machines, "run -- true", 64, "missing lock name or command"},
 		"empty name":         {machines, "run $UNSET -- echo hello -- true", 64, "missing lock name or command"},
 		"flag after name":    {machines, "run NAME -try -- true", 64, "flag -try must come before"},

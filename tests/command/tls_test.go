@@ -8,9 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The files of the certificates are read again for each connection. Here they are replaced by those
-// of an authority that etcd does not trust, so the command loses its lock after the next
-// interruption of the network.
+// Certificate files are reloaded for each connection. The test replaces them with files from a CA
+// that etcd doesn't trust, so the command loses its lock as soon as it has to reconnect.
 func TestTLS_Renewed(t *testing.T) {
 	t.Parallel()
 	ca, foreign := certs.NewAuthority(t), certs.NewAuthority(t)

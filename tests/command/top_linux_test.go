@@ -11,8 +11,8 @@ import (
 	"golang.org/x/term"
 )
 
-// locker top shows a lock once a client acquires it, ignores F2, and restores the terminal however
-// it exits.
+// `locker top` shows a lock once a client acquires it, ignores F2, and restores the terminal
+// however it exits.
 func TestTop(t *testing.T) {
 	t.Parallel()
 	for what, test := range map[string]struct {
@@ -28,11 +28,11 @@ func TestTop(t *testing.T) {
 			t.Parallel()
 			name := etcdtest.NewName()
 			master, slave := newTerminal(t)
-			held, err := os.OpenFile(slave.Name(), os.O_RDWR|unix.O_NOCTTY, 0) // keeps the terminal
+			held, err := os.OpenFile(slave.Name(), os.O_RDWR|unix.O_NOCTTY, 0) // keeps the terminal open
 			require.NoError(t, err)
 			defer held.Close()
 			settings := func() string {
-				// This import also lets staticcheck load the command from this module.
+				// Importing x/term here also lets staticcheck load the CLI from this module.
 				settings, err := term.GetState(int(held.Fd()))
 				require.NoError(t, err)
 				return fmt.Sprintf("%+v", *settings)
