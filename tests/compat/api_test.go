@@ -11,7 +11,8 @@ import (
 	"golang.org/x/tools/go/packages"
 )
 
-// Every program that compiles with an earlier version compiles with today's. Additions are allowed.
+// Every program that compiles with an earlier version still compiles with the current one.
+// Additions to the API are allowed.
 func TestAPI(t *testing.T) {
 	for _, commit := range []string{released, latest} {
 		before := checkout(t, commit)
@@ -23,7 +24,7 @@ func TestAPI(t *testing.T) {
 	}
 }
 
-// api returns the exported declarations of the package at dir.
+// api returns the exported declarations of the package in dir.
 func api(t *testing.T, dir string) *types.Package {
 	t.Helper()
 	found, err := packages.Load(&packages.Config{Mode: packages.NeedName | packages.NeedTypes, Dir: dir, BuildFlags: []string{"-trimpath"}}, ".")

@@ -16,14 +16,13 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// flagOfHelp matches a line of the help that begins the description of a flag.
+// flagOfHelp matches the name of a flag in the help output.
 var flagOfHelp = regexp.MustCompile(`(?m)^  -[\w-]+`)
 
-// shortLease matches a lease that the released command has printed without its zeros at the
-// beginning.
+// shortLease matches a lease ID without leading zeros, which is how the released CLI printed it.
 var shortLease = regexp.MustCompile(`\b[0-9a-f]{12,15}\b`)
 
-// The command locker takes every flag that the released one takes, and scripts get the same output
+// The current CLI accepts every flag that the released one does, and scripts get the same output
 // and exit status from both.
 func TestCommand(t *testing.T) {
 	before, current := build(t, checkout(t, released), "./cmd/locker"), build(t, root(t), "./cmd/locker")
@@ -38,7 +37,7 @@ func TestCommand(t *testing.T) {
 	defer client.Close()
 	held := etcdtest.NewName()
 	require.Equal(t, locker.Success, client.Lock(held, "the holder", nil).Msg)
-	unresponsive, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections, and never answers
+	unresponsive, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
 	require.NoError(t, err)
 	defer unresponsive.Close()
 
@@ -78,8 +77,8 @@ func TestCommand(t *testing.T) {
 	}
 }
 
-// sameFields returns now without the fields that the objects of old do not have. Programs that read
-// JSON ignore new fields. It keeps the order of old.
+// sameFields returns now, with each line of JSON replaced by the corresponding line of old if the
+// two differ only in added fields or field order. Programs that parse JSON ignore both.
 func sameFields(t *testing.T, old, now string) string {
 	t.Helper()
 	before, after := strings.SplitAfter(old, "\n"), strings.SplitAfter(now, "\n")
@@ -101,8 +100,8 @@ func sameFields(t *testing.T, old, now string) string {
 	return strings.Join(after, "")
 }
 
-// outcome returns the standard output and the exit status of the command locker. A shell reads the
-// arguments.
+// outcome runs program, and returns its standard output followed by its exit status. args is
+// interpreted by a shell.
 func outcome(t *testing.T, program, args string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "sh", "-c", "$LOCKER "+args)

@@ -8,9 +8,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Two rolling deploys replace a Mutex or an Election of etcd's client: see docs/migration.md. During
-// each of them, workers of two versions contend for their turns. The worker reads the version from
-// the name of its program.
+// Migrating from etcd's Mutex or Election takes two rolling deploys, as docs/migration.md
+// describes. During each one, workers of two versions compete for the lock. A worker gets its
+// version from the name that it is invoked by.
 func TestMigration(t *testing.T) {
 	worker, dir := build(t, filepath.Join(root(t), "tests", "compat"), "./worker", "-tags=migration"), t.TempDir()
 	for _, versions := range [][3]string{{"Mutex", "Do+Mutex", "Do"}, {"Election", "Lead+Election", "Lead"}} {

@@ -14,7 +14,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// Clients of three versions share a readers/writer lock. A writer is always alone.
+// Clients of three versions share a read-write lock, and a writer never overlaps with another
+// holder.
 func TestReaders(t *testing.T) {
 	folder := filepath.Join(root(t), "tests", "compat")
 	programs := []string{build(t, folder, "./readers"), build(t, folder, "./readers")}

@@ -18,7 +18,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// changed names the tests of each version that today's code need not pass, each with the reason.
+// changed lists, for each version, the tests that the current code is allowed to fail, and why.
 var changed = map[string]map[string]string{released: {
 	"TestOddArguments": "A TTL of more than a year is rejected as a time.Duration passed by mistake.",
 	"TestTTL_Duration": "The same.",
@@ -39,9 +39,9 @@ var changed = map[string]map[string]string{released: {
 	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
 }}
 
-// Today's code passes the tests of earlier versions that use the library as programs do. The first
-// ones are a program for the original package. Package peers has the tests of etcd's Mutex and
-// Election, of the original package and of Jepsen.
+// The current code passes the black-box tests of earlier versions. The first case is a program
+// written for the original package. The second, package peers, has tests adapted from etcd's Mutex
+// and Election, from the original package and from Jepsen.
 func TestReleasedTests(t *testing.T) {
 	for _, c := range []struct {
 		commit, module, pkg string
@@ -49,7 +49,8 @@ func TestReleasedTests(t *testing.T) {
 	}{
 		{"87323a0fe98a4a9bdecec80614da9f6f82caeccb", ".", ".", []string{"fork_test.go", "export_test.go", "main_test.go"}},
 		{firstSemaphores, "tests", "./compat/peers", []string{"tests/peers/*.go"}},
-		{released, ".", ".", []string{"*_test.go", "internal/request/*.go"}}, // the helpers of that time need this package
+		// The test helpers of these versions need internal/request.
+		{released, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
 		{released, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
 		{latest, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
 		{latest, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
@@ -67,13 +68,14 @@ func TestReleasedTests(t *testing.T) {
 			assert.NoError(t, err, "%s", out)
 			assert.Contains(t, string(out), "\n--- PASS: Test")
 		})
-		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), "", clientv3.WithPrefix()) // an example leaves a key of an application
+		// One of the examples leaves an application key behind.
+		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), "", clientv3.WithPrefix())
 		require.NoError(t, err)
 	}
 }
 
-// overlay returns a file for the flag -overlay of go. With it, go reads the tests of a commit, and
-// what they need, in place of today's tests of package locker.
+// overlay returns a file for the go command's -overlay flag. It hides the current tests of package
+// locker and their helpers, and adds the commit's helpers and the files that match patterns.
 func overlay(t *testing.T, commit string, patterns []string) (file string) {
 	t.Helper()
 	before, current, helpers := checkout(t, commit), root(t), "internal/etcdtest/*.go"
@@ -90,7 +92,8 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 		require.NoError(t, err)
 		require.NotEmpty(t, files, pattern)
 		for _, file := range files {
-			name := strings.Replace(strings.TrimPrefix(file, before), "tests/peers", "tests/compat/peers", 1) // today another module has that folder
+			// A separate module now lives in tests/peers.
+			name := strings.Replace(strings.TrimPrefix(file, before), "tests/peers", "tests/compat/peers", 1)
 			replace[current+name] = withCurrentWording(t, file)
 		}
 	}

@@ -21,8 +21,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// Clients of earlier versions and of today share locks, semaphores and jobs, even if some of them
-// are killed.
+// Earlier and current clients can share locks, semaphores and jobs, even if some of them are
+// killed.
 func TestVersions(t *testing.T) {
 	folder := filepath.Join(root(t), "tests", "compat")
 	worker, slots := build(t, folder, "./worker"), build(t, folder, "./worker", "-tags=slots")
@@ -44,7 +44,7 @@ func TestVersions(t *testing.T) {
 		t.Run(commit[:7]+" in the queue for a slot", func(t *testing.T) { testQueue(t, earlierSlots, slots, slots) })
 		t.Run(commit[:7]+" in contention for slots", func(t *testing.T) { testContention(t, earlierSlots, slots) })
 		t.Run(commit[:7]+" with Once", func(t *testing.T) { testTicks(t, time.Minute, earlierOnce, once) })
-		if commit == firstSemaphores { // it has no Schedule
+		if commit == firstSemaphores { // predates Schedule
 			continue
 		}
 		earlierSchedule := build(t, before, "./ticks", "-tags=schedule")
@@ -52,12 +52,12 @@ func TestVersions(t *testing.T) {
 	}
 }
 
-// Clients of two versions run the same job, and the first run of each client fails. No tick runs
-// again after it has succeeded. If interval is not 0, it is the time between two ticks, and none of
-// them may be left out.
+// testTicks runs the same job on clients of two versions, each of which fails its first run. No
+// tick may run again after it has succeeded. If interval is nonzero, it is the time between ticks,
+// and no tick may be skipped.
 func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	t.Parallel()
-	const clients, runs = 3, 3 // of each version, and successful ones of each client
+	const clients, runs = 3, 3 // clients per version, and successful runs per client
 	name, store := etcdtest.NewName(), filepath.Join(t.TempDir(), "store")
 	var running []*exec.Cmd
 	for i := range clients * len(programs) {
@@ -75,7 +75,7 @@ func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	}
 	text, err := os.ReadFile(store)
 	require.NoError(t, err)
-	var finished int64 // the last tick, in ms
+	var finished int64 // the last successful tick, in Unix milliseconds
 	outcomes := map[bool]int{}
 	for line := range strings.Lines(string(text)) {
 		var tick int64
@@ -93,8 +93,9 @@ func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	require.Equal(t, map[bool]int{false: len(running), true: len(running) * runs}, outcomes)
 }
 
-// Clients of two versions alternate in a queue. Each holds the lock in its turn, unless it was
-// killed before. With workers for slots, the lock is the only slot of a semaphore.
+// testQueue queues clients of two versions alternately, and checks that each acquires the lock in
+// turn unless it was killed first. If the workers were built for slots, the lock is the only slot
+// of a semaphore.
 func testQueue(t *testing.T, even, odd, current string) {
 	t.Parallel()
 	lock := newLock(t, 1)
@@ -117,9 +118,9 @@ func testQueue(t *testing.T, even, odd, current string) {
 	release(turn(0))
 	release(turn(1))
 
-	// The holder and the first waiter are killed, and the lease of the holder expires first. The
-	// lock is free then, but only the dead waiter may take it. A current client that comes
-	// meanwhile does not overtake the queue. An earlier one does.
+	// The holder and the first waiter are killed, and the holder's lease expires first. The lock is
+	// then free, but only the dead waiter is entitled to it. A current client that arrives now
+	// doesn't jump the queue, although an earlier one would.
 	turn(2).kill()
 	lock.workers[3].kill()
 	lock.expire(t, 2)
@@ -135,11 +136,11 @@ func testQueue(t *testing.T, even, odd, current string) {
 	require.Empty(t, lock.keys(t))
 }
 
-// Clients of two versions contend for a lock. One of each is killed while it holds the lock, and
-// all others get their turns.
+// testContention has clients of two versions compete for a lock. One client of each version is
+// killed while it holds the lock, and all the others get their turns.
 func testContention(t *testing.T, programs ...string) {
 	t.Parallel()
-	const workers, turns = 4, 20 // of each version
+	const workers, turns = 4, 20 // workers per version, and turns per worker
 	lock := newLock(t, 2)
 	for range workers {
 		for _, program := range programs {
@@ -148,7 +149,7 @@ func testContention(t *testing.T, programs ...string) {
 	}
 	victims, others := lock.workers[:len(programs)], lock.workers[len(programs):]
 	for _, w := range others {
-		_, err := io.WriteString(w.input, strings.Repeat("\n", turns-1)) // the end of the input ends the last turn
+		_, err := io.WriteString(w.input, strings.Repeat("\n", turns-1)) // EOF ends the last turn
 		require.NoError(t, err)
 		require.NoError(t, w.input.Close())
 	}
@@ -164,19 +165,19 @@ func testContention(t *testing.T, programs ...string) {
 	require.Empty(t, lock.keys(t))
 }
 
-// soon bounds the wait for a worker.
+// soon is the timeout for waiting on a worker.
 const soon = 30 * time.Second
 
-// lock is a lock that workers contend for.
+// A lock is what a test's workers compete for.
 type lock struct {
 	name, store    string
-	slots          int // only workers for slots use it
+	slots          int // used only by workers built for slots
 	etcd           *clientv3.Client
 	workers        []*worker
-	output, stdout *os.File // the two ends of a pipe, to which each holder writes its number
+	output, stdout *os.File // the ends of a pipe that each holder writes its number to
 }
 
-// worker is a process of the program worker. The value that it gives the lock is its number.
+// A worker is a process that runs the worker program. It uses its number as the lock's value.
 type worker struct {
 	*exec.Cmd
 	input io.WriteCloser
@@ -195,8 +196,7 @@ func newLock(t *testing.T, slots int) *lock {
 	return l
 }
 
-// start starts a worker, and returns its number. It is killed at the end of the test if it still
-// runs.
+// start starts a worker, and returns its number. The worker is killed when the test finishes.
 func (l *lock) start(t *testing.T, program string) int {
 	t.Helper()
 	number := len(l.workers)
@@ -211,7 +211,7 @@ func (l *lock) start(t *testing.T, program string) int {
 	return number
 }
 
-// kill ends the worker with SIGKILL.
+// kill kills the worker with SIGKILL, and waits for it to exit.
 func (w *worker) kill() {
 	w.Process.Kill()
 	w.Wait()
@@ -226,7 +226,7 @@ func (l *lock) holder(t *testing.T) (number int) {
 	return number
 }
 
-// keys returns the keys of the lock and of its queue.
+// keys returns the lock's key and its queue entries.
 func (l *lock) keys(t *testing.T) []*mvccpb.KeyValue {
 	t.Helper()
 	resp, err := l.etcd.Get(t.Context(), l.name, clientv3.WithPrefix())
@@ -234,23 +234,23 @@ func (l *lock) keys(t *testing.T) []*mvccpb.KeyValue {
 	return resp.Kvs
 }
 
-// keysOf returns the keys of a worker: the lock if it is the holder, or its entry in the queue.
+// keysOf returns a worker's keys: the lock if it is the holder, or else its queue entry.
 func (l *lock) keysOf(t *testing.T, number int) []*mvccpb.KeyValue {
 	t.Helper()
 	return slices.DeleteFunc(l.keys(t), func(kv *mvccpb.KeyValue) bool {
-		value := strings.Fields(string(kv.Value)) // in the queue for slots, their number is before it
+		value := strings.Fields(string(kv.Value)) // a semaphore's queue entry starts with the slot count
 		return len(value) == 0 || value[len(value)-1] != strconv.Itoa(number)
 	})
 }
 
-// expire ends the leases of a worker that was killed, as etcd does after the TTL.
+// expire revokes a killed worker's leases, as etcd would after the TTL.
 func (l *lock) expire(t *testing.T, number int) {
 	t.Helper()
 	keys := l.keysOf(t, number)
 	require.NotEmpty(t, keys)
 	for _, kv := range keys {
 		_, err := l.etcd.Revoke(t.Context(), clientv3.LeaseID(kv.Lease))
-		if !errors.Is(err, rpctypes.ErrLeaseNotFound) { // several keys may have one lease
+		if !errors.Is(err, rpctypes.ErrLeaseNotFound) { // several keys may share a lease
 			require.NoError(t, err)
 		}
 	}

@@ -14,11 +14,11 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// This test runs alone, because it counts the memory of the whole process.
+// This test isn't parallel because it measures the memory of the whole process.
 func TestMemoryOfHeldLocks(t *testing.T) {
 	for kind, test := range map[string]struct {
 		newQuit func() chan bool
-		most    int64 // bytes for each lock, with the stacks of goroutines
+		most    int64 // bytes per lock, including goroutine stacks
 	}{
 		"without quit":        {func() chan bool { return nil }, 2000},
 		"with a quit channel": {func() chan bool { return make(chan bool) }, 7000},

@@ -19,7 +19,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// lockAll calls Lock for many names at once.
+// lockAll calls Lock for all the names concurrently.
 func lockAll(c locker.Client, names []string) map[string]locker.Report {
 	reports := map[string]locker.Report{}
 	var mu sync.Mutex // guards reports
@@ -36,13 +36,13 @@ func lockAll(c locker.Client, names []string) map[string]locker.Report {
 	return reports
 }
 
-// Locks that are acquired at once share transactions. Etcd allows few operations in one, and the
-// user may not write one of the names.
+// Concurrent acquisitions are batched into shared transactions, even if etcd allows only a few
+// operations per transaction and denies access to one of the names.
 func TestSharedTransactions(t *testing.T) {
 	t.Parallel()
 	endpoints := startWithUsers(t, map[string][]string{"user": {"ok/"}}, "--max-txn-ops=16")
 	network := etcdtest.NewNetwork(t, endpoints)
-	network.Delay(5 * time.Millisecond) // so that operations gather
+	network.Delay(5 * time.Millisecond) // lets operations accumulate
 	c := newClientFrom(t, configOf(network.Endpoints(), "user"), 60)
 	names := []string{"denied"}
 	for i := range 200 {
@@ -60,8 +60,8 @@ func TestSharedTransactions(t *testing.T) {
 	require.Less(t, s.Transactions, s.Operations)
 }
 
-// The answer to a shared transaction has the values of all its locks. It may be larger than the 4
-// MiB that gRPC accepts by default.
+// The response to a shared transaction includes the value of every lock in it, so it can exceed
+// gRPC's default limit of 4 MiB.
 func TestLargeResponse(t *testing.T) {
 	t.Parallel()
 	var largest atomic.Int64

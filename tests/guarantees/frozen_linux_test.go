@@ -20,14 +20,14 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// frozenEnv is set in the process that TestFrozenProcess freezes.
+// frozenEnv is set in the child process that TestFrozenProcess pauses.
 const frozenEnv = "LOCKER_TEST_FROZEN"
 
-// ready is the first line that the process prints.
+// ready is the first line that the child process prints.
 const ready = "ready\n"
 
-// A process is frozen for longer than the client's timeout, while its goroutines wait for locks
-// without a deadline. Etcd is healthy, so no call fails.
+// Pausing a process for longer than the client's timeout doesn't fail calls that are waiting for
+// locks without a deadline, as long as etcd is healthy.
 func TestFrozenProcess(t *testing.T) {
 	if os.Getenv(frozenEnv) != "" {
 		waitForLocks(t)
@@ -60,7 +60,7 @@ func TestFrozenProcess(t *testing.T) {
 
 var errSeen = errors.New("the holder is known")
 
-// waitForLocks acquires and follows locks in many goroutines until the standard input ends.
+// waitForLocks acquires and follows locks in many goroutines until standard input is closed.
 func waitForLocks(t *testing.T) {
 	c, ctx := newClient(t, machines, 5, 60), context.Background()
 	running, end := context.WithCancel(ctx)

@@ -41,7 +41,8 @@ func TestOneHolder(t *testing.T) {
 	running.Wait()
 }
 
-// A holder learns at least 200 ms before the next holder that it has lost its lock.
+// A partitioned holder learns that it has lost the lock at least 200 ms before the next holder
+// acquires it.
 func TestHolderPartitioned(t *testing.T) {
 	t.Parallel()
 	const ttl, trials = 2 * time.Second, 3
@@ -56,7 +57,8 @@ func TestHolderPartitioned(t *testing.T) {
 				loss := etcdtest.FollowLoss(held.Done, held.Remaining)
 				turn := startWait(t, next, name)
 				late := etcdtest.Lateness()
-				time.Sleep(ttl / 3 * time.Duration(trial) / trials) // the partition begins at different moments between two renewals
+				// Start the partition at a different point between two keepalives in each trial.
+				time.Sleep(ttl / 3 * time.Duration(trial) / trials)
 				partition(network, ttl)
 
 				r := etcdtest.Receive(t, turn)

@@ -18,8 +18,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// After an outage all clients have locks within a second. The outage is long enough for gRPC's
-// back-off to grow: by default, gRPC would reconnect 13 s later.
+// Every client acquires a lock within a second of the end of an outage. The outage is long enough
+// for gRPC's backoff to grow: with the default settings, it would reconnect 13 s late.
 func TestOutage(t *testing.T) {
 	t.Parallel()
 	const outage = 30 * time.Second
@@ -55,7 +55,7 @@ func TestOutage(t *testing.T) {
 			}
 			time.Sleep(outage)
 			began := time.Now()
-			recover() // which may return a moment after the members have begun to answer
+			recover() // may return shortly after the members start responding
 			back := time.Now()
 			for kind, first := range first {
 				got := etcdtest.Receive(t, first)
@@ -67,8 +67,8 @@ func TestOutage(t *testing.T) {
 	}
 }
 
-// Behind a load balancer all connections of a client go to one address, and one of them goes
-// silent. The client opens another one, and keeps its locks.
+// Behind a load balancer, a client has only one address to connect to. If its connection becomes
+// unresponsive, the client opens a new one and keeps its locks.
 func TestUnresponsiveConnection(t *testing.T) {
 	t.Parallel()
 	const ttl = 10
@@ -122,7 +122,7 @@ func startProxy(t *testing.T) string {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	go server.Serve(listener)
-	t.Cleanup(func() { // t.Context has ended
+	t.Cleanup(func() { // runs after t.Context is canceled
 		server.Stop()
 		<-watchesDone
 		<-leasesDone
@@ -130,7 +130,7 @@ func startProxy(t *testing.T) string {
 	return listener.Addr().String()
 }
 
-// The client cannot watch keys through etcd's gRPC proxy. It reads them again and again.
+// Watches don't work through etcd's gRPC proxy, so the client falls back to polling.
 func TestGRPCProxy(t *testing.T) {
 	t.Parallel()
 	direct, proxied, name := newClient(t, machines, 5, 15), newClient(t, []string{startProxy(t)}, 5, 6), etcdtest.NewName()
@@ -143,7 +143,7 @@ func TestGRPCProxy(t *testing.T) {
 	select {
 	case r := <-turn:
 		require.Fail(t, "two holders", "%+v", r)
-	case <-time.After(2 * time.Second): // the client reads the lock twice in this time
+	case <-time.After(2 * time.Second): // long enough for the client to poll twice
 	}
 	require.True(t, first.Held())
 	require.NoError(t, first.Unlock())

@@ -20,13 +20,15 @@ const library = "github.com/PumpkinSeed/locker"
 
 func TestMain(m *testing.M) { etcdtest.Main(m) }
 
-// folders are those of the modules.
+// folders are the directories of the released modules.
 var folders = []string{".", "extra/gocron", "extra/prometheus"}
 
-// CONTRIBUTING.md says which tags make HEAD a release. The commands of the READMEs install it for a
-// program that uses the library and both adapters, and go install installs the command.
+// TestRelease tags HEAD as CONTRIBUTING.md describes, and publishes it to a local module proxy. It
+// then follows the READMEs to build a program that uses the library and both adapters, and installs
+// the CLI with go install.
 func TestRelease(t *testing.T) {
-	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints() // go builds etcd with the usual settings
+	// Start etcd first, so that it is built before useProxies changes the go command's settings.
+	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
 	clone, dir, proxy := newClone(t), t.TempDir(), t.TempDir()
 	for _, command := range commandsOf(t, clone, "CONTRIBUTING.md", "git tag") {
 		run(t, clone, "sh", "-c", command)
@@ -51,7 +53,7 @@ func TestRelease(t *testing.T) {
 	require.Equal(t, "locked", run(t, dir, "./locker", "--endpoints="+strings.Join(endpoints, ","), "run", "orders/7", "--", "echo", "locked"))
 }
 
-// Before the release, the pages have more commands, which install a clone.
+// Until the first release, the READMEs have extra commands that install from a clone.
 func TestClone(t *testing.T) {
 	clone := newClone(t)
 	useProxies(t, t.TempDir())
@@ -70,7 +72,7 @@ func TestClone(t *testing.T) {
 	}
 }
 
-// newClone returns a clone of this repository with the name locker.
+// newClone clones this repository into a temporary directory named locker, and returns its path.
 func newClone(t *testing.T) (dir string) {
 	t.Helper()
 	root, err := filepath.Abs(filepath.Join("..", ".."))
@@ -80,7 +82,7 @@ func newClone(t *testing.T) (dir string) {
 	return dir
 }
 
-// commandsOf returns the lines of a page that begin with a command.
+// commandsOf returns the lines of a page that start with command, which is a regular expression.
 func commandsOf(t *testing.T, clone, page, command string) []string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join(clone, page))
@@ -90,7 +92,8 @@ func commandsOf(t *testing.T, clone, page, command string) []string {
 	return lines
 }
 
-// publish makes a module for a tag as Go does, in a folder that go uses as a module proxy.
+// publish packages the module at a tag as the go command would, and adds it to the module proxy in
+// the directory proxy.
 func publish(t *testing.T, clone, tag, proxy string) {
 	t.Helper()
 	folder, version := path.Dir(tag), path.Base(tag)
@@ -110,19 +113,21 @@ func publish(t *testing.T, clone, tag, proxy string) {
 	require.NoError(t, zip.CreateFromVCS(archive, m, clone, tag, strings.TrimPrefix(folder, ".")))
 }
 
-// useProxies changes the settings of go for the test. Modules come from the folder proxy, then from
-// the usual cache, and then from the usual proxy. The test has a cache of its own, because the
-// usual one must not store HEAD as a release.
+// useProxies makes the go command look for modules in the directory proxy, then in the user's
+// module cache, and then on the user's proxy. The test gets a separate module cache, so that the
+// user's cache never records HEAD as a release.
 func useProxies(t *testing.T, proxy string) {
 	t.Helper()
 	env := strings.Split(run(t, ".", "go", "env", "GOPROXY", "GOMODCACHE", "GOFLAGS"), "\n")
 	t.Setenv("GOPROXY", "file://"+proxy+",file://"+env[1]+"/cache/download,"+env[0])
 	t.Setenv("GOMODCACHE", t.TempDir())
-	t.Setenv("GOFLAGS", strings.Join(env[2:], "")+" -trimpath -modcacherw") // go reuses compiled packages, and the test can delete the cache
-	t.Setenv("GOSUMDB", "off")                                              // it does not know the release
+	// -trimpath lets the build cache be reused, and -modcacherw lets the test delete the module
+	// cache.
+	t.Setenv("GOFLAGS", strings.Join(env[2:], "")+" -trimpath -modcacherw")
+	t.Setenv("GOSUMDB", "off") // the checksum database doesn't know this release
 }
 
-// run returns the output of a command. It fails the test if the command fails.
+// run runs a command that must succeed, and returns its standard output.
 func run(t *testing.T, dir, name string, args ...string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), name, args...)

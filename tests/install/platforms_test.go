@@ -1,5 +1,5 @@
-// Package install tests that users can install the library, the adapters and the command, and that
-// these compile for other systems.
+// Package install tests that users can install the library, the adapters and the CLI, and that the
+// library and the CLI compile for other platforms.
 package install
 
 import (
@@ -12,9 +12,8 @@ import (
 	"golang.org/x/tools/go/packages"
 )
 
-// The library and its command compile for the systems that CI does not run on. The test checks the
-// types of all packages from their source. That finds the same errors as go build, in a tenth of
-// the time.
+// The library and the CLI compile for platforms that CI doesn't run on. The test type-checks all
+// packages from source, which finds the same errors as go build in a tenth of the time.
 func TestPlatforms(t *testing.T) {
 	for _, platform := range []string{"darwin/amd64", "freebsd/amd64", "windows/amd64", "aix/ppc64"} {
 		t.Run(platform, func(t *testing.T) {

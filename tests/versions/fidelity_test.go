@@ -7,7 +7,7 @@ import (
 	"github.com/PumpkinSeed/locker/tests/simulation/fidelity"
 )
 
-// TestFidelity compares the etcd in memory with every server.
+// TestFidelity compares the in-memory etcd with every server version.
 func TestFidelity(t *testing.T) {
 	for _, s := range servers(t) {
 		t.Run(s.version, func(t *testing.T) {

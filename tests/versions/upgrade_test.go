@@ -12,11 +12,11 @@ import (
 )
 
 const (
-	ttl  = 10 // seconds: longer than a member takes to come back
+	ttl  = 10 // in seconds; longer than a member takes to restart
 	soon = time.Minute
 )
 
-// runningVersion is what a member says that it is.
+// runningVersion returns the version that a member reports.
 func runningVersion(t *testing.T, cluster *etcdtest.Cluster, member int) string {
 	t.Helper()
 	endpoint := cluster.Endpoints()[member]
@@ -27,8 +27,8 @@ func runningVersion(t *testing.T, cluster *etcdtest.Cluster, member int) string 
 	return status.Version
 }
 
-// A cluster is upgraded member by member, through all versions, in front of clients that hold,
-// wait, hand over and watch. Nobody notices.
+// A rolling upgrade through all etcd versions doesn't disturb clients that are holding, waiting
+// for, handing off and watching locks.
 func TestRollingUpgrade(t *testing.T) {
 	all := servers(t)
 	cluster := startCluster(t, 3, all[0])
@@ -53,7 +53,7 @@ func TestRollingUpgrade(t *testing.T) {
 	waited := make(chan locker.Report, 1)
 	go func() { waited <- waiter.LockWait(t.Context(), "held/1", "next", nil) }()
 
-	// Hand-overs go on all the time.
+	// Hand a lock back and forth throughout the upgrade.
 	ctx, stop := context.WithCancel(t.Context())
 	type outcome struct {
 		turns int

@@ -1,9 +1,8 @@
-// Package versions tests locker with each etcd in use: 3.4, 3.5, 3.6 and 3.7. The guarantees hold
-// with each server, the API works with each client of etcd, and a cluster is upgraded from one
-// version to the next.
+// Package versions tests locker against etcd 3.4, 3.5, 3.6 and 3.7. It checks the guarantees on
+// each server version, the API with each client version, and a rolling upgrade through them all.
 //
-// Go builds the servers from their modules. If the machine has an etcd installed, the tests use
-// that as well. -v prints the versions.
+// The servers are built from their Go modules. If etcd is installed on the machine, it is tested
+// too. Run with -v to see the exact versions.
 package versions
 
 import (
@@ -24,21 +23,21 @@ import (
 
 func TestMain(m *testing.M) { etcdtest.Main(m) }
 
-// server is an etcd.
+// A server is an etcd binary.
 type server struct {
-	version string // as it tells it itself
-	path    string // for etcdtest
+	version string // as reported by the binary
+	path    string // for etcdtest.Options.Etcd
 }
 
-// tools are modules that do nothing else than to name an old etcd as their tool. Go builds it, and
-// keeps it in its cache.
+// tools lists modules that exist only to declare an older etcd as a tool, so that the go command
+// builds and caches it.
 var tools = []struct{ release, module, name string }{
 	{"3.4.", "etcd34", "etcd"},
 	{"3.5.", "etcd35", "server"},
 	{"3.6.", "etcd36", "server"},
 }
 
-// servers are all that the client is for and that there are here, the oldest first.
+// servers returns all available etcd servers, oldest first.
 func servers(t *testing.T) []server {
 	t.Helper()
 	all := []server{{version.Version, "self"}}
@@ -60,7 +59,7 @@ func servers(t *testing.T) []server {
 	return all
 }
 
-// versionOf asks a program.
+// versionOf returns the version of an etcd binary.
 func versionOf(t *testing.T, path string) string {
 	t.Helper()
 	match := regexp.MustCompile(`etcd Version: (\S+)`).FindStringSubmatch(output(t, "", path, "--version"))
@@ -68,14 +67,14 @@ func versionOf(t *testing.T, path string) string {
 	return match[1]
 }
 
-// numbers are what versions are compared by.
+// numbers parses a version into its major, minor and patch numbers.
 func numbers(version string) []int {
 	n := make([]int, 3)
 	fmt.Sscanf(version, "%d.%d.%d", &n[0], &n[1], &n[2])
 	return n
 }
 
-// output is what a command prints.
+// output runs a command that must succeed, and returns its standard output.
 func output(t *testing.T, dir, name string, args ...string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), name, args...)
@@ -87,7 +86,7 @@ func output(t *testing.T, dir, name string, args ...string) string {
 	return strings.TrimSpace(string(out))
 }
 
-// startCluster starts members with that server.
+// startCluster starts a cluster whose members all run s.
 func startCluster(t *testing.T, members int, s server) *etcdtest.Cluster {
 	t.Helper()
 	cluster := etcdtest.New(t, etcdtest.Options{Members: members, Etcd: []string{s.path}})
@@ -97,15 +96,15 @@ func startCluster(t *testing.T, members int, s server) *etcdtest.Cluster {
 	return cluster
 }
 
-// clients are those of etcd that the library is built with: what its go.mod asks for, and the later
-// ones, by the flags that choose them.
+// clients lists the etcd client versions to test, each with the build flag that selects it: the
+// version that the library's go.mod requires, and every later one.
 var clients = []struct{ release, flags string }{
 	{"3.5", "-modfile=go.mod"},
 	{"3.6", "-modfile=tests/versions/clients/etcd36.mod"},
 	{"3.7", "-modfile=tests/versions/clients/etcd37.mod"},
 }
 
-// The tour and the examples of the API work with each client of etcd and each server.
+// TestTour and the examples pass with every combination of etcd client and server.
 func TestClients(t *testing.T) {
 	all := servers(t)
 	for _, client := range clients {
@@ -121,7 +120,7 @@ func TestClients(t *testing.T) {
 	}
 }
 
-// The guarantees hold with each server.
+// Package guarantees passes with every server version.
 func TestGuarantees(t *testing.T) {
 	tests := filepath.Join(t.TempDir(), "guarantees.test")
 	output(t, "..", "go", "test", "-c", "-o", tests, "./guarantees")
@@ -132,25 +131,29 @@ func TestGuarantees(t *testing.T) {
 	}
 }
 
-// skipPattern returns the tests that an old etcd cannot pass.
+// skipPattern returns a regular expression for the tests that an etcd version is too old to pass.
 func skipPattern(version string) string {
 	skip := []string{"^$"}
 	n := numbers(version)
-	if n[2] < map[int]int{4: 42, 5: 28, 6: 9}[n[1]] { // it does not check the rights of nested transactions: CVE-2026-33343
+	// These versions don't check permissions for nested transactions (CVE-2026-33343) or
+	// keepalives.
+	if n[2] < map[int]int{4: 42, 5: 28, 6: 9}[n[1]] {
 		skip = append(skip, "^TestSharedTransactions$")
-		skip = append(skip, "^TestPermissionRevoked$") // nor those of a renewal
+		skip = append(skip, "^TestPermissionRevoked$")
 	}
-	if n[1] < 5 { // without --pre-vote, a member that cannot win an election may prevent others for seconds
+	if n[1] < 5 {
+		// Without --pre-vote, a member that can't win an election can block the others for seconds.
 		skip = append(skip, "^TestOneMemberFails$")
-		skip = append(skip, "^TestLoginWithFrozenMember$") // it refuses the first request for a token, so the member can delay two
-		skip = append(skip, "^TestFewLogins$")             // it has no limit for streams
-		skip = append(skip, "^TestRestoreWithUsers$")      // after the restore, it does not answer the login
+		// etcd 3.4 rejects the first login, so the frozen member can delay two requests.
+		skip = append(skip, "^TestLoginWithFrozenMember$")
+		skip = append(skip, "^TestFewLogins$")        // 3.4 can't limit streams
+		skip = append(skip, "^TestRestoreWithUsers$") // 3.4 doesn't respond to logins after a restore
 	}
 	return strings.Join(skip, "|")
 }
 
-// runTests runs compiled tests against a cluster. The tests may start other clusters with the same
-// server.
+// runTests runs a compiled test binary against a cluster. Any other clusters that the tests start
+// use the same server version.
 func runTests(t *testing.T, tests string, s server, cluster *etcdtest.Cluster, flags ...string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), tests, append(flags, "-test.v", "-test.timeout=10m")...)

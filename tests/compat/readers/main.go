@@ -1,9 +1,10 @@
-// Command readers reads and writes under a readers/writer lock in several goroutines. Tests build
-// it with several versions of locker.
+// Command readers acquires a read-write lock for reading and writing from several goroutines. Tests
+// build it with several versions of locker.
 //
 //	readers ENDPOINTS NAME FILE
 //
-// Each holder also locks the file. So the program fails if a writer is not alone.
+// Each holder also locks FILE with flock(2), so the program fails if a writer overlaps with another
+// holder.
 package main
 
 import (

@@ -1,10 +1,10 @@
-// Command ticks runs a job once for each tick. Tests build it with several versions of locker.
+// Command ticks runs a job once per tick. Tests build it with several versions of locker.
 //
 //	ticks ENDPOINTS NAME VALUE STORE RUNS
 //
-// The first run of the job fails. The program ends after RUNS more, because on a busy machine one
-// client would otherwise do all of them. Each run appends its tick, and whether it has succeeded,
-// to the file STORE. With the build tag schedule, the ticks are times of Schedule.
+// The job's first run fails. The program exits after RUNS more runs, because on a busy machine one
+// client would otherwise get every tick. Each run appends its tick, and whether it succeeded, to
+// the file STORE. The program calls Once, or Schedule if it is built with the tag "schedule".
 package main
 
 import (
@@ -53,7 +53,7 @@ func run(endpoints []string) error {
 	})
 }
 
-// work runs the job until ctx ends.
+// work runs the job until ctx is done.
 var work = func(ctx context.Context, client locker.Client, name, value string, job func(tick time.Time) error) error {
 	for tick := time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC); ctx.Err() == nil; {
 		_, err := client.Once(context.Background(), name, value, tick, func(context.Context, int64) error { return job(tick) })
@@ -66,7 +66,7 @@ var work = func(ctx context.Context, client locker.Client, name, value string, j
 	return nil
 }
 
-// note appends a run to the file.
+// note appends the outcome of a run to the file STORE.
 func note(tick time.Time, succeeded bool) error {
 	file, err := os.OpenFile(os.Args[4], os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o600)
 	if err != nil {

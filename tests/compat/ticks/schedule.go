@@ -10,7 +10,7 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// often is a schedule with a time in each quarter of a second.
+// often is a schedule that ticks every 250 ms.
 type often struct{}
 
 func (often) Next(t time.Time) time.Time {

@@ -1,12 +1,12 @@
-// Command worker takes turns under a lock. Tests build it with several versions of locker, so it
-// uses only what all of them have.
+// Command worker repeatedly acquires and releases a lock. Tests build it with several versions of
+// locker, so it uses only the API that they all have.
 //
 //	worker ENDPOINTS NAME VALUE STORE SLOTS
 //
-// It prints VALUE when it holds the lock, and releases the lock when it has read a line. At the end
-// of its input it releases the lock and exits. STORE is a file with the highest fencing token so
-// far. A holder locks the file with flock(2), and fails if another process has locked it, or if its
-// own token is not higher.
+// It prints VALUE each time it acquires the lock, and releases the lock after reading a line from
+// standard input. On EOF, it releases the lock and exits. STORE is a file that contains the highest
+// fencing token so far. Each holder locks that file with flock(2), and fails if another process has
+// it locked or if its own token isn't higher.
 package main
 
 import (
@@ -23,14 +23,14 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// A hold is a lock, or a slot of a semaphore, which has a store of its own.
+// A hold is an acquired lock or semaphore slot. Each slot uses a separate STORE file.
 type hold struct {
 	report  locker.Report
 	slot    string
 	release func() error
 }
 
-// acquire waits for the lock. With the build tag slots, it waits for a slot.
+// acquire waits for the lock. The build tags "slots" and "migration" replace it.
 var acquire = func(client locker.Client, name, value string) hold {
 	return hold{report: client.LockWait(context.Background(), name, value, nil), release: func() error { return client.Unlock(name, nil) }}
 }
@@ -65,8 +65,8 @@ func work(endpoints []string, name, value, store string) error {
 	return errors.Join(err, client.Close())
 }
 
-// visit keeps store locked until a line was read from in. The kernel unlocks the file of a process
-// that is killed.
+// visit checks the fencing token, and keeps the file store locked until it has read a line from in.
+// If the process is killed, the kernel unlocks the file.
 func visit(store, value string, report locker.Report, in *bufio.Reader) error {
 	file, err := os.OpenFile(store, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {

@@ -15,10 +15,10 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// A task is work under a lock. token is higher than in all earlier turns.
+// A task is the work done under a lock. token is higher than in any earlier turn.
 type task func(ctx context.Context, token int64) error
 
-// The name of the program says which version of a service the worker stands for.
+// The name that the program is invoked by selects which version of the service it simulates.
 func init() {
 	etcd, err := clientv3.New(locker.Config(strings.Split(os.Args[1], ","), 10*time.Second))
 	if err != nil {
@@ -32,7 +32,8 @@ func init() {
 				if err := m.Lock(ctx); err != nil {
 					return err
 				}
-				if _, err := etcd.Put(ctx, m.Key(), value, clientv3.WithLease(session.Lease())); err != nil { // for the test
+				// The test identifies a worker's keys by their value.
+				if _, err := etcd.Put(ctx, m.Key(), value, clientv3.WithLease(session.Lease())); err != nil {
 					return err
 				}
 				return work(ctx, m.Header().Revision)
@@ -68,8 +69,8 @@ func init() {
 	}
 }
 
-// inSession calls work with a session whose TTL is twice that of the client. The ctx of work ends
-// when the session is lost.
+// inSession calls work with a concurrency.Session whose TTL is twice the locker client's. work's
+// context is canceled if the session is lost.
 func inSession(ctx context.Context, etcd *clientv3.Client, work func(context.Context, *concurrency.Session) error) error {
 	session, err := concurrency.NewSession(etcd, concurrency.WithTTL(120))
 	if err != nil {
@@ -84,8 +85,8 @@ func inSession(ctx context.Context, etcd *clientv3.Client, work func(context.Con
 	return work(ctx, session)
 }
 
-// during returns the hold of a function that calls its task under a lock. The task lasts until the
-// hold is released.
+// during adapts a function that runs a task under a lock to a hold. The task blocks until the hold
+// is released.
 func during(do func(context.Context, task) error) hold {
 	begun, release, ended := make(chan locker.Report), make(chan struct{}), make(chan error, 1)
 	go func() {

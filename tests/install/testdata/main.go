@@ -1,4 +1,4 @@
-// This program uses the library and both adapters. Its arguments are the endpoints of etcd.
+// This program uses the library and both adapters. Its arguments are the etcd endpoints.
 package main
 
 import (
