@@ -50,7 +50,7 @@ func TestFreeze(t *testing.T) {
 	})
 }
 
-// A new leader of etcd extends all leases, so a takeover takes longer than without a restart.
+// A new etcd leader extends all leases, so a restart delays the takeover of a dead holder's lock.
 func TestRestart(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -64,7 +64,7 @@ func TestRestart(t *testing.T) {
 		held := survivor.Lock("b", "1", nil)
 		require.NoError(t, held.Err)
 
-		etcd.Close() // as far as others see, the holder has died
+		etcd.Close() // to other clients, this looks like a crash
 		server.Freeze()
 		time.Sleep(lockertest.TTL / 2)
 		server.Restart()
@@ -75,8 +75,8 @@ func TestRestart(t *testing.T) {
 	})
 }
 
-// A logger and an observer may write to the log of the test, which panics after the end of the
-// test.
+// Loggers and observers can safely write to the test's log. Writing to it after the test has
+// finished would panic, so cleanup waits for them.
 func TestLoggingToTheTest(t *testing.T) {
 	t.Parallel()
 	var written strings.Builder
@@ -131,7 +131,7 @@ func TestEtcd(t *testing.T) {
 	})
 }
 
-// Watch of etcd's client does not stop the clock of the bubble.
+// The etcd client's Watch doesn't stop the synctest bubble's clock.
 func TestEtcd_Watch(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -154,7 +154,7 @@ func TestRealTime(t *testing.T) {
 	require.NoError(t, lock.Unlock())
 }
 
-// A test may end while the server is frozen, locks are held and a client waits.
+// A test may finish while the server is frozen, a lock is held and a client is waiting.
 func TestEndsInTheMiddle(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -167,7 +167,8 @@ func TestEndsInTheMiddle(t *testing.T) {
 	})
 }
 
-// fatal records the message of Fatal, and ends the goroutine as that does.
+// fatal is a testing.TB whose Fatal records the message and exits the goroutine, without failing
+// the test.
 type fatal struct {
 	testing.TB
 	message string
@@ -189,7 +190,8 @@ func TestServerOutsideTheBubble(t *testing.T) {
 	require.Contains(t, f.message, "same bubble")
 }
 
-// addUsers adds root and the user "shop", who has no rights. It returns an etcd client of root.
+// addUsers adds root and a user "shop" with no permissions, and enables authentication. It returns
+// an etcd client that is logged in as root.
 func addUsers(t *testing.T, server *lockertest.Server) *clientv3.Client {
 	t.Helper()
 	etcd, ctx := server.Etcd(), t.Context()
@@ -258,7 +260,7 @@ func TestDetachedLocks(t *testing.T) {
 	t.Parallel()
 	for what, test := range map[string]struct {
 		fault func(*lockertest.Server)
-		err   error // of Extend, 80 minutes after the lock was detached for an hour
+		err   error // from Extend, 80 minutes after the lock was detached for an hour
 		early bool  // the fault itself frees the lock
 	}{
 		"none":         {func(*lockertest.Server) {}, locker.ErrLost, false},

@@ -16,7 +16,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-const asService = "SHOP_TEST_SERVICE" // in the environment, it makes the test program the service
+const asService = "SHOP_TEST_SERVICE" // if set, the test binary runs the service
 
 func TestMain(m *testing.M) {
 	if os.Getenv(asService) != "" {
@@ -26,7 +26,7 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// An event is a line of the log of a replica.
+// An event is one line of a replica's log.
 type event struct {
 	Msg, Replica, Tick, Cause, Address string
 }
@@ -36,7 +36,7 @@ type fleet struct {
 	*testing.T
 	etcd      string
 	events    chan event
-	generated map[string]string // the replica that has made the report of a tick
+	generated map[string]string // maps each tick to the replica that generated its report
 	leader    string            // according to the events so far
 }
 
@@ -66,7 +66,8 @@ func (f *fleet) start(replica string) *exec.Cmd {
 	return cmd
 }
 
-// await returns the next event with a message. It fails if two replicas have made one report.
+// await returns the next event that has the message msg and satisfies ok. It fails the test if two
+// replicas generate the same report.
 func (f *fleet) await(msg string, ok func(event) bool) event {
 	f.Helper()
 	for timeout := time.After(time.Minute); ; {

@@ -82,7 +82,7 @@ func scrape(registry *prometheus.Registry) string {
 	return resp.Body.String()
 }
 
-// One registry has the metrics of two clients.
+// One registry can hold the metrics of two clients.
 func TestCollector(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, registry := lockertest.NewServer(t), prometheus.NewPedanticRegistry()
@@ -151,7 +151,7 @@ func ExampleMetrics_Collector() {
 	// client replaced
 }
 
-// A registry accepts the collector of a new client after the collector of the old one was removed.
+// A registry accepts a new client's collector once the old one has been unregistered.
 func TestCollector_OfANewClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server, registry := lockertest.NewServer(t), prometheus.NewPedanticRegistry()
@@ -171,7 +171,7 @@ func TestCollector_OfANewClient(t *testing.T) {
 	})
 }
 
-// Without a function for the label, all locks share one time series.
+// Without a label function, all locks share one time series.
 func TestNew_WithoutLabels(t *testing.T) {
 	metrics := lockerprometheus.New("shop", nil)
 	registry := prometheus.NewPedanticRegistry()
@@ -181,8 +181,8 @@ func TestNew_WithoutLabels(t *testing.T) {
 	require.Contains(t, scrape(registry), `locker_wait_seconds_count{client="shop",lock=""} 1`)
 }
 
-// A name from a URL may have any bytes. It must not end the process, and two names must not share a
-// time series.
+// A lock name that comes from a URL can contain arbitrary bytes. It must not crash the process, and
+// two names must not share a time series.
 func TestObserve_AnyName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		metrics := lockerprometheus.New("shop \xff", func(lock string) string { return lock })
@@ -200,7 +200,7 @@ func TestObserve_AnyName(t *testing.T) {
 	})
 }
 
-// exported returns the names of all metrics, and a scrape of them.
+// exported returns the names of all metrics, and the text of a scrape.
 func exported(t *testing.T) (names []string, text string) {
 	metrics := lockerprometheus.New("shop", nil)
 	metrics.Observe(locker.Event{Kind: locker.Acquired})
@@ -215,7 +215,7 @@ func exported(t *testing.T) (names []string, text string) {
 	return names, scrape(registry)
 }
 
-// The dashboard shows all metrics, and no others.
+// The dashboard shows every exported metric, and no others.
 func TestDashboard(t *testing.T) {
 	dashboard, err := os.ReadFile("dashboard.json")
 	require.NoError(t, err)
@@ -230,7 +230,8 @@ func TestDashboard(t *testing.T) {
 	}
 }
 
-// The collector exports the metrics and the labels of the alerts. promtool tests the alerts.
+// The collector exports every metric and label that the alerts use. promtool tests the alerts
+// themselves.
 func TestAlerts(t *testing.T) {
 	alerts, err := os.ReadFile("alerts.yml")
 	require.NoError(t, err)

@@ -72,7 +72,7 @@ type demo struct {
 	endpoints []string
 	etcd      *clientv3.Client // for inspecting keys directly
 	a, b      locker.Client
-	prefix    string // of every lock name
+	prefix    string // prepended to every lock name
 	tokens    []int64
 }
 

@@ -25,7 +25,7 @@ func (d *demo) mutualExclusion(context.Context) error {
 	return d.contend("A", d.a, name)
 }
 
-// release expects that A holds the lock.
+// release expects A to hold the lock already.
 func (d *demo) release(ctx context.Context) error {
 	scene("Watch: B watches the lock while A releases it in three different ways")
 	name := d.prefix + "orders"
@@ -257,7 +257,7 @@ func (d *demo) nothingLeft(ctx context.Context) error {
 	return nil
 }
 
-// acquire acquires a free lock.
+// acquire acquires a lock that must be free.
 func (d *demo) acquire(who string, client locker.Client, name string, quit <-chan bool) (locker.Report, error) {
 	began := time.Now()
 	report := client.Lock(name, who, quit)

@@ -97,7 +97,7 @@ func testEverySubcommandHasARow(t *testing.T, binary string) {
 	}
 }
 
-// What follows the lock's name in the key that `locker run` holds.
+// These suffixes follow the lock's name in the key that `locker run` holds.
 const (
 	readerKey = "/.rw/reader/"
 	writerKey = "/.rw/door"
@@ -122,7 +122,7 @@ var (
 	unblocked step = (*invocation).unblock
 )
 
-// exits runs the command line to its end.
+// exits runs the command line to completion.
 func exits(status int) step { return func(in *invocation) error { return in.run(status) } }
 
 // prints waits for words in the standard output. NAME stands for the lock.

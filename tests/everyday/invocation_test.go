@@ -14,8 +14,8 @@ import (
 // The documented exit statuses that the tests expect.
 const (
 	statusFree        = 1
-	statusCritical    = 2 // of check
-	statusUnknown     = 3 // of check
+	statusCritical    = 2 // from `locker check`
+	statusUnknown     = 3 // from `locker check`
 	statusUsage       = 64
 	statusUnreachable = 69
 	statusLost        = 74
@@ -113,7 +113,7 @@ func (t *commandTrial) complete() error {
 type invocation struct {
 	*process // nil until start
 	trial    *commandTrial
-	name     string // of the lock
+	name     string // the lock's name
 	short    bool   // `locker run` uses shortTTL instead of its default
 
 	blocker     locker.Client // holds the lock that the command waits for or observes

@@ -16,7 +16,7 @@ import (
 // the lock, or waits for or watches the rival's lock, so that a failure can strike it there.
 type use struct {
 	locker.Client
-	name      string // of the lock
+	name      string // the lock's name
 	ctx       context.Context
 	cancel    context.CancelFunc
 	newClient func() (locker.Client, error)

@@ -24,7 +24,7 @@ import (
 const (
 	electionTime   = 1900 * time.Millisecond // until a leader is replaced, or a member notices that it has none
 	evictionTime   = 3 * time.Second         // from then until that member ends the streams that require a leader
-	forwardTimeout = 7 * time.Second         // of a request that was forwarded to a failed leader
+	forwardTimeout = 7 * time.Second         // for a request that was forwarded to a failed leader
 	startupTime    = time.Second
 	loginTime      = 80 * time.Millisecond
 	requestTime    = time.Millisecond
@@ -36,7 +36,7 @@ type virtualCluster struct {
 	etcd     *memetcd.Cluster
 	members  [members]*virtualMember
 	networks [groups]valve
-	latency  time.Duration   // of the clients under test
+	latency  time.Duration   // added for the clients under test
 	life     context.Context // canceled when the test is over
 	timers   sync.WaitGroup
 
@@ -50,7 +50,7 @@ type virtualMember struct {
 	cluster *virtualCluster
 	routes  [groups]*route
 	process valve
-	stops   []func() // of the servers; used only by the goroutine that causes failures
+	stops   []func() // stop the gRPC servers; used only by the goroutine that causes failures
 
 	// Guarded by cluster.mu:
 	up         bool                                        // running, not frozen and not isolated
@@ -351,7 +351,7 @@ func (h handler) forward(ctx context.Context) error {
 	return nil
 }
 
-// receive counts a message, and lets it take its time.
+// receive counts a message and delays it.
 func (h handler) receive(method string) {
 	if h.group == subjects {
 		h.cluster.mu.Lock()
