@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// A Holder is a lock with its holder and its queue. locker.Holder documents the fields.
+// A Holder describes a lock, its holder and its queue. See locker.Holder for the fields.
 type Holder struct {
 	Name, Value  string
 	Token, Lease int64
@@ -18,22 +18,22 @@ type Holder struct {
 	RWLock, Mode string
 }
 
-// A Waiter is an entry in a queue. locker.Waiter documents the fields.
+// A Waiter describes a queue entry. See locker.Waiter for the fields.
 type Waiter struct {
 	Value        string
 	Lease, Since int64
 	Slots        int
 }
 
-// Under reports whether a key that begins with prefix belongs to a lock whose name does too. The
-// key "a/.waiting/1" begins with "a/", but its lock doesn't.
+// Under reports whether key, which must begin with prefix, belongs to a lock whose name also begins
+// with prefix. For example, the key "a/.waiting/1" begins with "a/", but its lock "a" does not.
 func Under(key, prefix string) bool {
 	name, _ := LockOf(key)
 	return len(name) >= len(prefix)
 }
 
-// Holders groups the keys of locks and of their queues by lock, sorted by name. It removes root,
-// which all the keys begin with, from the names.
+// Holders groups lock keys and queue entries by lock, and returns the locks sorted by name. Every
+// key must begin with root, which is trimmed from the names.
 func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 	list := make([]Holder, 0, len(kvs))
 	queues := map[string][]*mvccpb.KeyValue{}
@@ -49,7 +49,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 		list[i].addWaiters(queues[list[i].Name])
 		delete(queues, list[i].Name)
 	}
-	for name, queue := range queues { // of locks that are free, and of semaphores
+	for name, queue := range queues { // queues without a lock key: free locks and semaphores
 		list = append(list, NewHolder(name, nil))
 		list[len(list)-1].addWaiters(queue)
 	}
@@ -59,7 +59,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 	return list
 }
 
-// NewHolder returns the Holder for a lock's key, which is nil if the lock is free.
+// NewHolder returns the [Holder] for the lock key kv, which is nil if the lock is free.
 func NewHolder(name string, kv *mvccpb.KeyValue) Holder {
 	h := Holder{Name: name}
 	if rwlock, ok := RWLockOf(name); ok {
@@ -84,7 +84,8 @@ func (h *Holder) addWaiters(queue []*mvccpb.KeyValue) {
 	slices.SortFunc(h.Waiters, func(a, b Waiter) int { return cmp.Compare(a.Since, b.Since) })
 }
 
-// queue is QueueOf(h.Name) without the search for ordinary locks, which would dominate a sort.
+// queue returns QueueOf(h.Name). It skips the string search for ordinary locks, because the search
+// would dominate the cost of sorting.
 func (h *Holder) queue() string {
 	if h.Semaphore == "" && h.Slot == 0 {
 		return h.Name

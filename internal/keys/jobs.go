@@ -11,7 +11,8 @@ const (
 	statusSuffix = tickSuffix + "/status"
 )
 
-// MaxAhead is how far a tick may be ahead of the clock. A later one means that a clock is wrong.
+// MaxAhead is how far a tick may be ahead of the local clock. A tick further in the future means
+// that some machine's clock is wrong.
 const MaxAhead = time.Hour
 
 // Tick returns the key that stores a job's last completed tick.
@@ -30,8 +31,8 @@ const RecordKeys = 3
 // some of them uses only the first one or two.
 func OfJob(job string) []string { return []string{Tick(job), Run(job), Status(job)} }
 
-// JobOf returns the job that one of the keys from [OfJob] belongs to. For other keys, ok is false
-// and job is the key.
+// JobOf returns the job that key belongs to. If key is not one of the keys from [OfJob], it returns
+// key and false.
 func JobOf(key string) (job string, ok bool) {
 	for _, suffix := range [...]string{tickSuffix, runSuffix, statusSuffix} {
 		if job, ok = strings.CutSuffix(key, suffix); ok {
@@ -51,12 +52,12 @@ func ParseTick(value []byte) (tick time.Time, ok bool) {
 	return tick, err == nil && FormatTick(tick) == string(value)
 }
 
-// FormatRun returns the value of a [Run] key. value is that of the job's lock.
+// FormatRun returns the value of a [Run] key. value is the value of the job's lock.
 func FormatRun(began, ended time.Time, value string) string {
 	return began.UTC().Format(time.RFC3339) + " " + ended.UTC().Format(time.RFC3339) + " " + value
 }
 
-// ParseRun parses the value of a [Run] key. It returns zero values if that is malformed.
+// ParseRun parses the value of a [Run] key. It returns zero values if text is malformed.
 func ParseRun(text []byte) (began, ended time.Time, value string) {
 	first, rest, _ := strings.Cut(string(text), " ")
 	second, value, _ := strings.Cut(rest, " ")

@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Only the slots of a semaphore share a queue. Names that only look like slots do not.
+// Only the slots of a semaphore share a queue. Names that merely resemble slots do not.
 func TestQueueOf(t *testing.T) {
 	require.Equal(t, "a/#3/.slots", QueueOf("a/#3/.slots/#12"))
 	for _, name := range []string{"a", "a/.slots", "a/.slots/#", "a/.slots/#x", "a/.slots/#01", "a/.slots/#+1", "a/.slots/#-1", "a/.slots/#1/", "a/#1"} {

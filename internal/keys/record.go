@@ -9,8 +9,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// A Record is what etcd stores about a job. It is written only under the job's lock. Its JSON is
-// the value of the [Status] key. A time is zero if it is unknown or doesn't apply.
+// A Record is what etcd stores about a job. It is written only while the job's lock is held, and
+// its JSON encoding is the value of the [Status] key. A time that is unknown or doesn't apply is
+// zero.
 type Record struct {
 	// Tick is the value of the [Tick] key: no tick up to this one is due. It does not imply
 	// success, because Schedule also advances it when it first starts and after a panic.
@@ -26,14 +27,14 @@ type Record struct {
 	Next time.Time `json:"next,omitzero"`
 }
 
-// A Success is a job's last successful run. A client that doesn't write the record leaves only its
-// Tick.
+// A Success is a job's last successful run. Only Tick is known if the client that ran the job wrote
+// nothing but the [Tick] key.
 type Success struct {
 	Tick  time.Time `json:"tick"`
 	Ended time.Time `json:"ended,omitzero"`
 
 	Began time.Time `json:"-"` // from the [Run] key
-	Value string    `json:"-"` // of the lock, from the [Run] key
+	Value string    `json:"-"` // the lock's value, from the [Run] key
 }
 
 // An Attempt is a job's last run that returned or panicked. It has no error text, which could
@@ -64,12 +65,12 @@ func (r Record) Origin() time.Time {
 	return r.Tick
 }
 
-// ParseRecord returns the record in the keys from [OfJob], each of which may be nil. ok is false if
-// the first key holds anything but a tick.
+// ParseRecord builds a job's record from the keys that [OfJob] names, any of which may be nil. ok
+// is false if the tick key exists but does not contain a tick.
 //
-// Older clients, and users without permission for the other keys, write only the tick. So the
-// status counts only while it names the current tick. Without a status, the tick counts as a
-// success.
+// Older clients, and users without permission for the other keys, don't write the status, so it is
+// trusted only if it names the current tick and is no older than the tick key. Without a valid
+// status, the tick is assumed to have succeeded.
 func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 	if tick != nil {
 		if r.Tick, ok = ParseTick(tick.Value); !ok {
@@ -93,7 +94,8 @@ func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 	return r, true
 }
 
-// An Update is a changed [Record], and the keys that must be written for it besides the status.
+// An Update is a modified [Record], along with which keys must be written in addition to the
+// status.
 type Update struct {
 	Record
 	tick, run bool
@@ -101,8 +103,8 @@ type Update struct {
 
 // Start returns the update for a schedule that starts at now.
 func (r Record) Start(now time.Time, next func(time.Time) time.Time) Update {
-	// Clients of commit dba4b9b take a whole second that is not in their schedule for a schedule
-	// change.
+	// Avoid whole seconds: clients built from commit dba4b9b mistake a whole second that is not in
+	// their schedule for a schedule change.
 	r.Tick = now.Truncate(time.Second).Add(time.Duration(max(1, now.Nanosecond())))
 	r.From, r.Next = time.Time{}, next(r.Tick)
 	return Update{Record: r, tick: true}
@@ -137,8 +139,8 @@ func (u Update) Skip(next time.Time) Update {
 	return u
 }
 
-// BackOff rewrites the tick of a failed run with the same value, which makes the Schedule calls of
-// every version back off.
+// BackOff makes the update rewrite the tick key with its current value after a failed run. Schedule
+// calls of every version react to that write by backing off.
 func (u Update) BackOff() Update {
 	u.tick = true
 	return u

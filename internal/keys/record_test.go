@@ -17,7 +17,7 @@ type history struct {
 	revision int64
 }
 
-// write stores an update as a client that knows the first n keys.
+// write applies u as a client that writes only the first n keys would.
 func (h *history) write(u Update, n int) {
 	h.revision++
 	for _, op := range u.Puts("job", n) {
@@ -55,7 +55,7 @@ func TestRecord_KeepsTheLastSuccess(t *testing.T) {
 	require.Equal(t, Record{Tick: runOn(3).Tick, Success: runOn(3), Attempt: failureOn(3, Succeeded), Next: lastTime}, h.read())
 }
 
-// After a write by a client that doesn't know the status, nothing stale shows.
+// After a write by a client that doesn't maintain the status key, the stale status is ignored.
 func TestRecord_Stale(t *testing.T) {
 	for name, c := range map[string]struct {
 		change func(h *history)
@@ -86,7 +86,8 @@ func TestRecord_Stale(t *testing.T) {
 	}
 }
 
-// Whatever the other keys hold, the tick is the one in the tick key, and the record can be written.
+// Whatever the run and status keys contain, the tick comes from the tick key, and the record can
+// still be updated.
 func FuzzParseRecord(f *testing.F) {
 	for _, status := range []string{
 		"", "null", "[]", `{"tick":1}`, `{"tick":"2026-01-05T02:00:00Z","next":"0000-01-01T00:00:00+23:00"}`,

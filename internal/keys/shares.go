@@ -7,39 +7,43 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// A Replica shares partitions with others. See the package documentation.
+// A Replica is one of the clients that divide a set of partitions among themselves. See the package
+// documentation.
 type Replica struct {
-	Joined int64 // the ModRevision of its key
-	Knows  int   // the number of partitions
+	Joined int64 // ModRevision of the replica's key
+	Knows  int   // partition count that the replica was configured with
 }
 
-// ReplicaOf returns the replica that shares the slots of a semaphore and has put this key.
+// ReplicaOf parses the key of a replica. ok is false if kv does not belong to a replica that shares
+// the partitions of name.
 func ReplicaOf(name string, kv *mvccpb.KeyValue) (r Replica, ok bool) {
 	of, _, isSlot := SlotOf(string(kv.Key))
 	_, knows, _, isValue := ParseWaiter(SlotQueue(of), string(kv.Value))
 	return Replica{kv.ModRevision, knows}, isSlot && of == Replicas(name) && isValue && kv.Lease != 0
 }
 
-// A Share is the part of a replica in the work on all partitions.
+// A Share is one replica's portion of the partitions.
+//
+// Replicas are divided into groups, each of which covers a contiguous range of partitions. There is
+// only one group unless the replicas disagree on the partition count.
 type Share struct {
-	Size   int // how many partitions the replica works on
-	From   int // the lowest partition among them
-	Common int // all replicas that work on partitions from From on know the partitions below Common
-	Rank   int // how many of these replicas come before this one
+	Size   int // number of partitions that the replica works on
+	From   int // lowest partition in the group's range
+	Common int // every replica in the group knows of the partitions below Common
+	Rank   int // number of replicas in the group that come before this one
 }
 
-// ShareOf returns the share of the replica that has joined at this revision. It is the zero Share
-// if there is no such replica.
+// ShareOf returns the share of the replica that joined at the given revision, or the zero Share if
+// there is no such replica.
 func ShareOf(replicas []Replica, joined int64) Share {
-	// Those that know the most partitions come first. Of two that know the same ones, the first is
-	// the one that has joined first.
+	// Sort by partition count, highest first, and break ties by the order of joining.
 	replicas = slices.SortedFunc(slices.Values(replicas), func(a, b Replica) int {
 		return cmp.Or(cmp.Compare(b.Knows, a.Knows), cmp.Compare(a.Joined, b.Joined))
 	})
 	for len(replicas) > 0 {
-		// Only the first replicas know the highest partitions. If these are as many for each of
-		// them as all partitions are for each replica, or more, the first replicas work on nothing
-		// else.
+		// The partitions from next up to end are known only to the first i+1 replicas. The group is
+		// the shortest such prefix with the most of these partitions per replica. Its members are
+		// at least as busy as the average replica, so they leave the lower partitions to the rest.
 		end, group, from := replicas[0].Knows, 0, 0
 		for i := range replicas {
 			next := 0
