@@ -9,13 +9,13 @@ import (
 // A contention tells a holder that another caller is waiting for its lock.
 type contention struct {
 	signal chan struct{} // closed, under Table.mu, once there is a waiter
-	stop   func()        // stops the search for waiters in etcd
+	stop   func()        // stops looking for waiters in etcd
 }
 
 // Contended returns a channel that is closed once another caller is waiting for h's lock.
 //
-// The Table itself notices the goroutines that join the queue for the same name. For all other
-// waiters, the first call runs await in a goroutine. await must block until it finds a waiter in
+// The Table itself notices goroutines in this client that wait for the same name. To find any other
+// waiter, the first call runs await in a new goroutine. await must block until it finds a waiter in
 // etcd or its context is canceled, and report whether it found one.
 func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan struct{} {
 	t.mu.Lock()
@@ -42,7 +42,7 @@ func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan stru
 	return h.contention.signal
 }
 
-// contendLocked signals a waiter to the holder of h, and to the holders of its parts.
+// contendLocked tells the holder of h, and the holders of its parts, that there is a waiter.
 func (h *Hold) contendLocked() {
 	if c := h.contention; c != nil && !h.ended() && !syncutil.Closed(c.signal) {
 		close(c.signal)

@@ -2,7 +2,9 @@ package holds
 
 import "hash/maphash"
 
-// maxRecent is the number of names that a Table is sure to remember after it is done with them.
+// maxRecent is how many names a [Table] is guaranteed to remember after it has stopped using them.
+// If a restore from backup brings back a key that the client has released, the name identifies the
+// key as the client's own.
 const maxRecent = 1000
 
 // recentNames remembers the last maxRecent to 2*maxRecent distinct names. It stores hashes, because
@@ -31,7 +33,7 @@ func (t *Table) Knows(name string) bool {
 	return newer || older || t.records[name] != nil
 }
 
-// HasReleased reports whether the client has ever been done with a name.
+// HasReleased reports whether the client has ever finished using a name.
 func (t *Table) HasReleased() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

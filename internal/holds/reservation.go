@@ -6,9 +6,10 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
-// A Reservation is the right of one goroutine to send requests about a lock name. TryReserve and
-// TakeWork return one, and End leaves one for the release. It ends with Yield, or when a hold
-// begins. Only the goroutine that has it may call its methods.
+// A Reservation is one goroutine's exclusive right to send requests about a lock name. A goroutine
+// gets one from [Table.TryReserve] or [Owner.TakeWork], or from [Table.Ended] in order to release a
+// lock. It lasts until it is yielded or a [Hold] begins. Only the goroutine that has the
+// Reservation may call its methods.
 type Reservation struct {
 	Name  string
 	table *Table
@@ -16,11 +17,12 @@ type Reservation struct {
 
 func (r Reservation) recordLocked() *record { return r.table.records[r.Name] }
 
-// TryReserve reserves a name if it is free and no goroutine waits for the lock. It returns the
-// state that it has found. After Free, the caller has the Reservation. After Reserved, another
-// goroutine has the Attempt, or is about to have it.
+// TryReserve reserves name if it is free and has no waiters, and returns the state that it found.
+// If found is Free, the caller now has the Reservation r. If found is Reserved, another goroutine
+// has the reservation or an owner is about to take it, and the caller can wait on other for the
+// outcome.
 func (t *Table) TryReserve(name string) (r Reservation, found State, other *Attempt) {
-	if h := t.Status(name).Hold; h != nil && !h.Lease.Alive() { // LoseAll is about to be called
+	if h := t.Status(name).Hold; h != nil && !h.Lease.Alive() { // the lease is dead, but LoseAll has not run yet
 		t.Lose(h, h.Lease.Err())
 	}
 	t.mu.Lock()
@@ -41,10 +43,10 @@ func (t *Table) TryReserve(name string) (r Reservation, found State, other *Atte
 	return r, Reserved, rec.attempt
 }
 
-// An Attempt is a reservation that another goroutine has.
+// An Attempt lets a goroutine wait for the outcome of another goroutine's [Reservation].
 type Attempt struct {
-	Done     chan struct{} // closed at its end
-	Obstacle Obstacle      // valid then; Taken if etcd responded that the lock is already held
+	Done     chan struct{} // closed when the reservation ends or finds the lock already held
+	Obstacle Obstacle      // valid once Done is closed; Taken if the lock was already held
 }
 
 func (r *record) endAttempt(o Obstacle) {
@@ -55,8 +57,9 @@ func (r *record) endAttempt(o Obstacle) {
 	}
 }
 
-// Use notes that the name has room on a lease, which may be nil. The room lasts until the end of
-// the Reservation and of the hold that follows it, or until the next call of Use.
+// Use records that the name's key counts toward the key limit of l, which may be nil. The caller
+// must already have reserved room on l. The Table gives that room back when the name becomes free,
+// or on the next call to Use.
 func (r Reservation) Use(l *etcd.Lease) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -68,7 +71,8 @@ func (r *record) use(l *etcd.Lease) {
 	r.lease = l
 }
 
-// Report notes what keeps this client from the lock.
+// Report records what is keeping this client from acquiring the lock. If the lock is already held,
+// it also completes the [Attempt] that other goroutines are waiting on.
 func (r Reservation) Report(o Obstacle) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -78,7 +82,7 @@ func (r Reservation) Report(o Obstacle) {
 	}
 }
 
-// stored returns o as a record keeps it.
+// stored returns o in the form that a record stores, which is nil for the zero Obstacle.
 func stored(o Obstacle) *Obstacle {
 	if o == (Obstacle{}) {
 		return nil
@@ -86,12 +90,12 @@ func stored(o Obstacle) *Obstacle {
 	return new(o)
 }
 
-// NotQueued stands for the revision of an entry that does not exist.
+// NotQueued takes the place of a queue entry's revision when the client has no entry.
 const NotQueued = math.MaxInt64
 
-// SetQueue notes the CreateRevision of the client's entry in etcd's queue for the lock. It is 0
-// while the client enters the queue, and NotQueued if the client has no entry. The entry has the
-// lease on which the name has room.
+// SetQueue records the CreateRevision of the client's entry in the lock's queue. entered is 0 while
+// the client is joining the queue, and [NotQueued] if it has no entry. The entry must be attached
+// to the lease that was passed to [Reservation.Use].
 func (r Reservation) SetQueue(entered int64) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -106,10 +110,10 @@ func (r Reservation) SetQueue(entered int64) {
 	}
 }
 
-// queued reports whether the client is in etcd's queue.
+// queued reports whether the client is known to have an entry in the lock's queue.
 func (r *record) queued() bool { return r.entered > 0 && r.entered < NotQueued }
 
-// Fail ends the waits for the lock with an error.
+// Fail removes all of the lock's waiters, and sends err to each of them.
 func (r Reservation) Fail(err error) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -120,18 +124,18 @@ func (r Reservation) Fail(err error) {
 	}
 }
 
-// Yield ends the Reservation.
+// Yield gives up the reservation, which frees the name.
 func (r Reservation) Yield() { r.YieldTo(Obstacle{}) }
 
-// YieldTo ends the Reservation, and tells the goroutines that are waiting for its outcome what kept
-// this client from the lock.
+// YieldTo is like [Reservation.Yield], but also tells the goroutines that are waiting on the
+// [Attempt] what kept this client from acquiring the lock.
 func (r Reservation) YieldTo(o Obstacle) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
 	r.table.settleLocked(r.Name, Free, o)
 }
 
-// settleLocked ends a reservation or a hold.
+// settleLocked moves name to the state Free or Held, and completes its [Attempt] with o.
 func (t *Table) settleLocked(name string, to State, o Obstacle) {
 	r := t.records[name]
 	r.state, r.obstacle = to, stored(o)
