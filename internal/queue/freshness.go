@@ -1,29 +1,30 @@
 package queue
 
-// A freshness says how far an entry's copy of the keys around it can be trusted. Reads make the
-// copy fresh, and watches keep it so.
+// A freshness tracks how far an [Entry] can trust its cache. A read makes the cache fresh, and
+// watches keep it that way.
 type freshness struct {
 	level level
-	asOf  int64 // the copy has all changes up to this revision
+	asOf  int64 // the cache includes every change up to this revision
 }
 
 type level int
 
 const (
-	fresh      level = iota // the watches tell each change
+	fresh      level = iota // the watches are reporting every change
 	unverified              // a watch may have missed a change
-	stale                   // something has changed, and only a read can tell what
+	stale                   // something has changed, and only a read can show what
 )
 
-// read notes that the copy is as etcd was at a revision.
+// read records that the cache was filled by a read at revision.
 func (f *freshness) read(revision int64) { f.level, f.asOf = fresh, revision }
 
-// opened notes at which revision a watch was opened. It does not tell earlier changes.
+// opened records that a watch was opened at revision. The watch won't report earlier changes, so
+// there is a gap if the last read is older than that.
 func (f *freshness) opened(revision int64) {
 	if revision > f.asOf {
 		f.missed()
 	}
 }
 
-// missed notes that a watch may have missed any change.
+// missed records that a watch may have missed a change.
 func (f *freshness) missed() { f.level = max(f.level, unverified) }

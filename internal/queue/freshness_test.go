@@ -6,7 +6,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// All keys were read at revision 10.
+// Each case starts with a cache that was read at revision 10.
 func TestFreshness(t *testing.T) {
 	for is, test := range map[string]struct {
 		then  func(f *freshness)

@@ -6,24 +6,27 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// maxHalf is how long an owner waits for the second half of a hand-over.
+// maxHalf is how long the owner waits for the second half of a handoff, the event for the lock,
+// before it falls back to a read.
 const maxHalf = 100 * time.Millisecond
 
-// A removal is the deletion of this client's entry. Etcd deletes the entry and puts the lock in one
-// commit, but two watches tell that. The zero removal stands for a deletion that a read has shown,
-// because a read shows both at once.
+// A removal is the deletion of this client's entry. A handoff deletes the entry and puts the lock
+// in one commit, but separate watches report the two changes, so the deletion may arrive first. The
+// zero removal stands for a deletion that was discovered by a read, which sees both changes
+// together.
 type removal struct {
 	revision int64
 	told     time.Time
 }
 
-// handsOver reports whether a lock of this client may have been put by the same commit.
+// handsOver reports whether lock, which is under this client's lease, could have been put by the
+// commit that deleted the entry.
 func (r removal) handsOver(lock *mvccpb.KeyValue) bool {
 	return r.revision == 0 || r.revision == lock.ModRevision
 }
 
-// left returns how long the watch of the lock may still take to tell its half. It is not positive
-// if only a read can tell it.
+// left returns how much longer to wait for the watch on locks to deliver the second half of a
+// handoff. A result of zero or less means that only a read can settle the matter.
 func (r removal) left(locks *Mirror) time.Duration {
 	if r.revision == 0 || !locks.awaits(r.revision) {
 		return 0

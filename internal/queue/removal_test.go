@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A watch has told that the entry was deleted at revision 20.
+// The test starts just after a watch has reported that the entry was deleted at revision 20.
 func TestRemoval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, lock := removal{20, time.Now()}, NewMirror("lock", false)
