@@ -86,7 +86,8 @@ func TestDetach_LostResponse(t *testing.T) {
 	})
 }
 
-// However Detach fails, and whenever etcd applies its transaction, nothing is left.
+// A failed Detach leaves nothing behind, however it fails and whenever etcd applies its
+// transaction.
 func TestDetach_FailureIsUndone(t *testing.T) {
 	for _, failure := range []string{"timeout", "cancel", "close"} {
 		for _, applied := range []string{"before", "afterward"} {
@@ -164,7 +165,7 @@ func TestRelease_LateHandoff(t *testing.T) {
 	})
 }
 
-// Things change between the read of Release and its handoff.
+// The queue or the key changes between Release's read and its handoff.
 func TestRelease_HandoffFails(t *testing.T) {
 	for what, test := range map[string]struct {
 		change func(etcd *server, w *waiter)
@@ -214,7 +215,8 @@ func TestByToken_ExpiresMeanwhile(t *testing.T) {
 	}
 }
 
-// Extend counts from its start, because it can't tell when etcd restarted the TTL.
+// Extend measures the new TTL from the start of the call, because it can't tell when etcd restarted
+// the TTL.
 func TestExtend_CountsFromTheCall(t *testing.T) {
 	run(t, func(t *testing.T, etcd *server) {
 		a := etcd.newClientAt("a", soon)

@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Etcd answers after 1.9 s. The client has its lease then, and 100 ms are left to identify the
-// members.
+// With a 1.9 s round trip, granting the lease leaves only 100 ms of the timeout for identifying the
+// members. Start must still return in time.
 func TestStart_EndsWithinTheTimeout(t *testing.T) {
 	runWith(t, 3, func(t *testing.T, etcd *server) {
 		began := time.Now()
