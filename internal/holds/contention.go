@@ -49,7 +49,7 @@ func (h *Hold) contendLocked() {
 		c.stop()
 	}
 	if h.parts != nil {
-		for part := range h.parts.present {
+		for part := range h.parts.active {
 			part.contendLocked()
 		}
 	}

@@ -6,9 +6,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// maxHalf is how long the owner waits for the second half of a handoff, the event for the lock,
+// maxHandoffGap is how long the owner waits for the second half of a handoff, the event for the lock,
 // before it falls back to a read.
-const maxHalf = 100 * time.Millisecond
+const maxHandoffGap = 100 * time.Millisecond
 
 // A removal is the deletion of this client's entry. A handoff deletes the entry and puts the lock
 // in one commit, but separate watches report the two changes, so the deletion may arrive first. The
@@ -16,20 +16,20 @@ const maxHalf = 100 * time.Millisecond
 // together.
 type removal struct {
 	revision int64
-	told     time.Time
+	seen     time.Time
 }
 
-// handsOver reports whether lock, which is under this client's lease, could have been put by the
+// isHandoff reports whether lock, which is under this client's lease, could have been put by the
 // commit that deleted the entry.
-func (r removal) handsOver(lock *mvccpb.KeyValue) bool {
+func (r removal) isHandoff(lock *mvccpb.KeyValue) bool {
 	return r.revision == 0 || r.revision == lock.ModRevision
 }
 
-// left returns how much longer to wait for the watch on locks to deliver the second half of a
+// remaining returns how much longer to wait for the watch on locks to deliver the second half of a
 // handoff. A result of zero or less means that only a read can settle the matter.
-func (r removal) left(locks *Mirror) time.Duration {
+func (r removal) remaining(locks *Mirror) time.Duration {
 	if r.revision == 0 || !locks.awaits(r.revision) {
 		return 0
 	}
-	return maxHalf - time.Since(r.told)
+	return maxHandoffGap - time.Since(r.seen)
 }
