@@ -14,19 +14,19 @@ func TestRemoval(t *testing.T) {
 		r, lock := removal{20, time.Now()}, NewMirror("lock", false)
 		require.Zero(t, r.remaining(&lock), "no watch")
 		lock.watch = &openWatch{from: 20}
-		require.Zero(t, r.remaining(&lock), "the watch of the lock was opened too late")
+		require.Zero(t, r.remaining(&lock), "the watch on the lock was opened too late")
 		lock.watch.from = 19
 		require.Equal(t, maxHandoffGap, r.remaining(&lock))
 		require.Zero(t, removal{}.remaining(&lock))
 
 		require.True(t, r.isHandoff(event("lock", 20, false).KV))
-		require.False(t, r.isHandoff(event("lock", 19, false).KV), "the lock as it was before")
-		require.True(t, removal{}.isHandoff(event("lock", 19, false).KV), "a read has shown both")
+		require.False(t, r.isHandoff(event("lock", 19, false).KV), "the lock predates the deletion")
+		require.True(t, removal{}.isHandoff(event("lock", 19, false).KV), "a read sees both halves together")
 
 		lock.Changed(event("lock", 19, true))
 		require.Equal(t, maxHandoffGap, r.remaining(&lock))
 		lock.Changed(event("lock", 21, true))
-		require.Zero(t, r.remaining(&lock), "the watch of the lock is past the commit")
+		require.Zero(t, r.remaining(&lock), "the watch on the lock is already past the commit")
 		r.revision = 22
 		time.Sleep(maxHandoffGap)
 		require.Zero(t, r.remaining(&lock))
