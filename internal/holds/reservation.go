@@ -22,7 +22,7 @@ func (r Reservation) recordLocked() *record { return r.table.records[r.Name] }
 // has the reservation or an owner is about to take it, and the caller can wait on other for the
 // outcome.
 func (t *Table) TryReserve(name string) (r Reservation, found State, other *Attempt) {
-	if h := t.Status(name).Hold; h != nil && !h.Lease.Alive() { // the lease is dead, but LoseAll has not run yet
+	if h := t.Status(name).Hold; h != nil && !h.Lease.Alive() { // LoseAll has not run yet
 		t.Lose(h, h.Lease.Err())
 	}
 	t.mu.Lock()

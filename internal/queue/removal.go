@@ -6,8 +6,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// maxHandoffGap is how long the owner waits for the second half of a handoff, the event for the lock,
-// before it falls back to a read.
+// maxHandoffGap is how long the owner waits for the second half of a handoff, the event for the
+// lock, before it falls back to a read.
 const maxHandoffGap = 100 * time.Millisecond
 
 // A removal is the deletion of this client's entry. A handoff deletes the entry and puts the lock
