@@ -47,15 +47,15 @@ func (c call) reads() bool { return strings.HasSuffix(c.name, "Read") }
 
 // A call uses the lock in one of the ways that there are.
 type call struct {
-	name    string
-	family  family
-	waits   bool          // for other holders
-	lasts   bool          // ends only with its ctx
-	pauses  bool          // reads now and then whether the lock is free, instead of waiting in the queue
-	stores  bool          // sends a request before the release, which stores that a job is done
-	leaves  bool          // returns before the client has released the lock
-	expires bool          // leaves the lock to expire, which takes a TTL
-	use     func(u *user) // acquires the lock, keeps it until it is the turn of the user, and releases it
+	name        string
+	family      family
+	waits       bool          // for other holders
+	longRunning bool          // ends only with its ctx
+	polls       bool          // reads now and then whether the lock is free, instead of waiting in the queue
+	stores      bool          // sends a request before the release, which stores that a job is done
+	leaves      bool          // returns before the client has released the lock
+	expires     bool          // leaves the lock to expire, which takes a TTL
+	use         func(u *user) // acquires the lock, keeps it until it is the turn of the user, and releases it
 }
 
 var calls = []call{
@@ -80,11 +80,11 @@ var calls = []call{
 		u.returned(ran, err)
 	}},
 	{name: "Quit", waits: true, leaves: true, use: quit},
-	{name: "Once", waits: true, pauses: true, stores: true, use: func(u *user) {
+	{name: "Once", waits: true, polls: true, stores: true, use: func(u *user) {
 		ran, err := u.client.Once(u.ctx, lock, u.name, u.start, func(ctx context.Context, _ int64) error { return u.runJob(ctx, u.start) })
 		u.returned(ran, err)
 	}},
-	{name: "Schedule", waits: true, lasts: true, pauses: true, stores: true, use: schedule},
+	{name: "Schedule", waits: true, longRunning: true, polls: true, stores: true, use: schedule},
 	{name: "Detach", waits: true, leaves: true, use: detachAndRelease},
 	{name: "Expire", leaves: true, expires: true, use: detachOrTamper},
 	{name: "Yield", waits: true, use: yielding(func(u *user) locker.Report { return u.client.LockWait(u.ctx, lock, u.name, nil) })},
@@ -100,7 +100,7 @@ var calls = []call{
 	{name: "Slot", family: semaphores, waits: true, use: reported(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name) })},
 	{name: "YieldSlot", family: semaphores, waits: true, use: yielding(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name) })},
 
-	{name: "Share", family: partitions, waits: true, lasts: true, pauses: true, use: share},
+	{name: "Share", family: partitions, waits: true, longRunning: true, polls: true, use: share},
 }
 
 // reported is the use of a call that returns a Report.
@@ -162,7 +162,7 @@ func quit(u *user) {
 			u.checkQuit(first, other)
 		case <-time.After(grace):
 			if first.Held() && other.Held() {
-				u.fail("%s: no goroutine receives from the quit channel", u.name)
+				u.fail("%s: no goroutine received from the quit channel", u.name)
 			}
 		}
 	}
@@ -178,10 +178,10 @@ func (u *user) checkQuit(first, other locker.Report) {
 	case <-first.Done:
 	case <-other.Done:
 	case <-time.After(grace):
-		u.fail("%s: a value on the quit channel releases no lock", u.name)
+		u.fail("%s: a value on the quit channel released no lock", u.name)
 	}
 	if errors.Is(first.Cause(), locker.ErrReleased) && errors.Is(other.Cause(), locker.ErrReleased) {
-		u.fail("%s: a value on the quit channel releases both locks", u.name)
+		u.fail("%s: a value on the quit channel released both locks", u.name)
 	}
 }
 

@@ -38,7 +38,7 @@ func (c *client) checkLeases() {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	noQuorum := c.silent > 1 // grants have waited inside etcd, so lateGrant doesn't show them
+	noQuorum := c.unresponsive > 1 // grants have waited inside etcd, so lateGrant doesn't show them
 	if resp == nil || c.lateGrant || noQuorum || c.restores > 0 {
 		return
 	}
@@ -56,7 +56,7 @@ func (c *client) checkLeases() {
 func (h *history) checkLeftovers() {
 	began := time.Now()
 	deadline := func() time.Time { return h.calmSince(began).Add(max(ttl, h.sweepDelay()) + pauses) }
-	h.untilDeadline("a key is left", deadline, func() bool { return h.first() == nil && h.isEmpty() })
+	h.untilDeadline("a key still exists", deadline, func() bool { return h.first() == nil && h.isEmpty() })
 }
 
 // sweepDelay returns how long a restored key may stay and block waiters. After a hidden restore
@@ -78,7 +78,7 @@ func (h *history) checkExpired() {
 		_, leases := h.cluster.Size()
 		return leases == 0 && h.isEmpty()
 	}
-	h.untilDeadline("a key, a lease or an event is left after Close", func() time.Time {
+	h.untilDeadline("the clients are closed, but a key, lease or event remains", func() time.Time {
 		if expired() { // the operator may still have something to do
 			return began.Add(longest)
 		}
@@ -97,7 +97,7 @@ func (h *history) calmSince(t time.Time) time.Time {
 }
 
 // ofLibrary says for each address in the code whether only goroutines of a client run it.
-var ofLibrary = map[uintptr]bool{}
+var inLibrary = map[uintptr]bool{}
 
 // checkGoroutines checks that no goroutine of a client is left, although the connections to etcd
 // are open. Only one history runs in a process at a time.
@@ -106,10 +106,10 @@ func (h *history) checkGoroutines() {
 	n, _ := runtime.GoroutineProfile(running)
 	for i := range running[:n] {
 		for _, address := range running[i].Stack() {
-			is, known := ofLibrary[address]
+			is, known := inLibrary[address]
 			if !known {
 				is = strings.Contains(runtime.FuncForPC(address).Name(), "locker/internal/etcd/") || strings.Contains(runtime.FuncForPC(address).Name(), "locker/internal/protocol")
-				ofLibrary[address] = is
+				inLibrary[address] = is
 			}
 			if is {
 				h.broken("a goroutine is still running after all clients were closed:\n%s", stacks())

@@ -44,7 +44,7 @@ func (h *hold) checkSignal() {
 	defer h.mu.Unlock()
 	h.note("%s is told of a waiter", h.name)
 	explains := func(u *user) bool {
-		queues := u.waits && !u.pauses || u.call.name == "Briefly" || u.call.name == "TryWrite" // which may hold the door briefly
+		queues := u.waits && !u.polls || u.call.name == "Briefly" || u.call.name == "TryWrite" // which may hold the door briefly
 		return h.conflicts(u) && queues && u.called > 0 && (u.ended == 0 || u.ended >= h.began || u.isAffected())
 	}
 	if !slices.ContainsFunc(h.users, explains) && len(h.taken) == 0 && h.restores == 0 && !h.isAffected() {

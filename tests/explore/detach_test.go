@@ -15,7 +15,7 @@ import (
 )
 
 // mostUndo is how long a detached lock may stay after Detach has failed and the faults are over.
-const mostUndo = time.Second
+const maxUndo = time.Second
 
 // detachAndRelease detaches the lock. The last client, which may be another one, then extends it
 // and releases it twice. The second release must leave the next holder alone.
@@ -148,7 +148,7 @@ func (h *history) isDetach(kv *mvccpb.KeyValue) bool {
 	}
 	before := keys.OrZero(h.keys[string(kv.Key)])
 	if keys.IsDetached(before.Lease) || h.owners[before.Lease] != h.owners[kv.Lease] || string(before.Value) != string(kv.Value) {
-		h.broken("client %s detaches a lock that it doesn't hold, at revision %d", h.owners[kv.Lease], kv.ModRevision)
+		h.broken("client %s detached a lock that it did not hold, at revision %d", h.owners[kv.Lease], kv.ModRevision)
 	}
 	return true
 }
@@ -167,7 +167,7 @@ func (h *history) checkUndone() {
 	kv := keys.OrZero(h.keys[lock])
 	for _, u := range h.users {
 		stayed := min(time.Since(u.detachFailed), time.Since(h.calm))
-		if !u.detachFailed.IsZero() && strings.HasSuffix(string(kv.Value), u.name) && keys.IsDetached(kv.Lease) && stayed > mostUndo && !u.client.closes && h.restores == 0 {
+		if !u.detachFailed.IsZero() && strings.HasSuffix(string(kv.Value), u.name) && keys.IsDetached(kv.Lease) && stayed > maxUndo && !u.client.closes && h.restores == 0 {
 			u.detachFailed = time.Time{}
 			h.broken("the lock of %s is still detached %v after Detach failed", u.name, stayed)
 		}

@@ -15,7 +15,7 @@ var found = []string{"Lock0 LockWait1 backup restore", "Read0 Read1 backup resto
 
 func TestFound(t *testing.T) {
 	if *only != "" {
-		t.Skip("only some cases are wanted")
+		t.Skip("skipped because -case is set")
 	}
 	explored := 0
 	for _, s := range scenarios(2, 2) {
@@ -25,7 +25,7 @@ func TestFound(t *testing.T) {
 		explored++
 		e := newExploration(t, s)
 		if h := e.search(1, 1000); h != nil {
-			t.Errorf("%v, with the choices %v: %v\n%s", s, h.made, h.faults, h.printed())
+			t.Errorf("%v, with the choices %v: %v\n%s", s, h.made, h.violations, h.printed())
 		}
 	}
 	if explored != len(found) {

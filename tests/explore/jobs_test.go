@@ -18,7 +18,7 @@ func (u *user) checkJob(tick time.Time) {
 	defer u.mu.Unlock()
 	u.note("%s runs the job for %s", u.name, tick.Format(time.TimeOnly))
 	if last := lastRun(u.keys[lock+onceSuffix]); !last.Before(tick) && u.restores == 0 && !u.harmed {
-		u.broken("%s runs the job for %s again", u.name, tick.Format(time.TimeOnly))
+		u.broken("%s ran the job for %s again", u.name, tick.Format(time.TimeOnly))
 	}
 }
 

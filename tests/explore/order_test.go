@@ -11,7 +11,7 @@ import (
 )
 
 // mostIdle is how long a lock may be free while a caller waits for it.
-const mostIdle = 500 * time.Millisecond
+const maxIdle = 500 * time.Millisecond
 
 // checkTurn checks that a client does not get a lock before others that have waited in the queue
 // for a longer time. Only calls that do not wait may acquire a free lock before these. The caller
@@ -40,7 +40,7 @@ func (h *history) checkTurn(kv *mvccpb.KeyValue) {
 // tries reports whether a call that does not wait has put a key.
 func (h *history) tries(kv *mvccpb.KeyValue) bool {
 	for _, u := range h.users {
-		if strings.HasSuffix(string(kv.Value), u.name) && !u.waits || u.pauses {
+		if strings.HasSuffix(string(kv.Value), u.name) && !u.waits || u.polls {
 			return true
 		}
 	}
@@ -58,7 +58,7 @@ func (h *history) waitsAt(client string) bool {
 }
 
 func (u *user) isWaiting() bool {
-	return u.waits && !u.pauses && u.called > 0 && !u.succeeded && u.ended == 0 && u.gaveUp.IsZero() && !u.client.closes
+	return u.waits && !u.polls && u.called > 0 && !u.succeeded && u.ended == 0 && u.gaveUp.IsZero() && !u.client.closes
 }
 
 // checkFree checks that no caller waits for a free lock for longer than mostIdle, unless the
@@ -76,7 +76,7 @@ func (h *history) checkFree() {
 		h.disturbUntil(time.Now())
 	}
 	for _, u := range h.users {
-		if idle := min(time.Since(h.used), time.Since(h.calm), time.Since(u.since)); u.isWaiting() && idle > mostIdle {
+		if idle := min(time.Since(h.used), time.Since(h.calm), time.Since(u.since)); u.isWaiting() && idle > maxIdle {
 			h.broken("%s is waiting for a lock that has been free for %v", u.name, idle)
 			h.used = time.Now()
 		}
@@ -85,11 +85,11 @@ func (h *history) checkFree() {
 
 // checkPlace checks that the goroutines of one client get the lock in the order of their calls.
 func (h *hold) checkPlace() {
-	if delayed || h.restores > 0 || len(h.taken) > 0 || h.silent > 1 { // a writer that waited for readers may have lost the lock, and with it its turn
+	if delayed || h.restores > 0 || len(h.taken) > 0 || h.unresponsive > 1 { // a writer that waited for readers may have lost the lock, and with it its turn
 		return
 	}
 	for _, u := range h.users {
-		if u.client == h.client && u != h.user && h.waits && !h.pauses && u.isWaiting() && u.called < h.called && u.call.name == h.call.name && !h.reads() {
+		if u.client == h.client && u != h.user && h.waits && !h.polls && u.isWaiting() && u.called < h.called && u.call.name == h.call.name && !h.reads() {
 			h.broken("%s got the lock ahead of %s, which called %s first", h.name, u.name, u.call.name)
 		}
 	}

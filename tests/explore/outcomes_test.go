@@ -44,7 +44,7 @@ func (u *user) foundForeignKey(err error) bool {
 func (c *client) isUnreachable() bool { return c.impaired || c.delay >= slow }
 
 // isDelayed reports whether the client may have had to wait for one of its messages.
-func (c *client) isDelayed() bool { return c.impaired || c.delay >= late || c.silent > 0 }
+func (c *client) isDelayed() bool { return c.impaired || c.delay >= late || c.unresponsive > 0 }
 
 // mayFail reports whether the call was canceled or its client was closed or unreachable. Unlike
 // a brief delay, these faults excuse even a waiting call.
@@ -61,7 +61,7 @@ func (h *history) checkCalls() {
 	defer h.mu.Unlock()
 	// If no message is late, clients wait for nothing but messages. A longer run means that a
 	// notification was missed and only a periodic read revealed the change.
-	polls := slices.ContainsFunc(h.users, func(u *user) bool { return u.pauses || u.expires })
+	polls := slices.ContainsFunc(h.users, func(u *user) bool { return u.polls || u.expires })
 	if took := time.Since(h.start); took > pauses && h.worst < late && !h.rested && !h.disturbed && !polls && !delayed {
 		h.broken("the calls took %v, although no message was late", took)
 	}
@@ -73,7 +73,7 @@ func (h *history) checkCalls() {
 // checkOutcome checks that a call either acquired the lock or had a reason not to. It skips jobs
 // and partitions, whose replicas may stay on standby, and calls that a fault excuses.
 func (u *user) checkOutcome() {
-	if u.ended == 0 || u.pauses || u.mayFail() || !u.waits && u.isAffected() {
+	if u.ended == 0 || u.polls || u.mayFail() || !u.waits && u.isAffected() {
 		return
 	}
 	u.outcomeChecked = true

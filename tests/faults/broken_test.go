@@ -21,7 +21,7 @@ func TestRules(t *testing.T) {
 	released := call(a, ended, 2, 3, "", 10)
 	second := call(b, acquired, 1, 3, "b", 20)
 	changes := []change{{10, "a"}, {20, "b"}}
-	cutOff := []fault{{"partitioned", 0, at(1), at(7)}}
+	partitioned := []fault{{"partitioned", 0, at(1), at(7)}}
 	killed := call(&process{number: 3, slot: 0, killed: at(6)}, acquired, 0, 1, "a", 10)
 
 	for what, test := range map[string]struct {
@@ -31,12 +31,12 @@ func TestRules(t *testing.T) {
 		broken  string // "" if no rule is broken
 	}{
 		"a handoff":                             {[]record{first, released, second}, changes, nil, ""},
-		"reads and rejections":                  {[]record{first, call(b, read, 0, 1, "", 0), call(b, read, 1, 2, "a", 0), call(b, refused, 1, 2, "", 0), released}, changes[:1], nil, ""},
+		"reads and rejections":                  {[]record{first, call(b, read, 0, 1, "", 0), call(b, read, 1, 2, "a", 0), call(b, rejected, 1, 2, "", 0), released}, changes[:1], nil, ""},
 		"two holders":                           {[]record{first, call(a, ended, 4, 5, "", 10), second}, changes, nil, "not linearizable"},
 		"a stale read of the holder":            {[]record{first, released, second, call(a, read, 4, 5, "a", 0)}, changes, nil, "not linearizable"},
-		"a request for a free lock is rejected": {[]record{first, released, call(b, refused, 4, 5, "", 0)}, changes[:1], nil, "not linearizable"},
-		"a lost lock":                           {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 7, "b", 20)}, changes, cutOff, ""},
-		"the holder notices the loss too late":  {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 5.9, "b", 20)}, changes, cutOff, "not linearizable"},
+		"a request for a free lock is rejected": {[]record{first, released, call(b, rejected, 4, 5, "", 0)}, changes[:1], nil, "not linearizable"},
+		"a lost lock":                           {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 7, "b", 20)}, changes, partitioned, ""},
+		"the holder notices the loss too late":  {[]record{first, with(call(a, ended, 6, 0, "", 10), lost), call(b, acquired, 1, 5.9, "b", 20)}, changes, partitioned, "not linearizable"},
 		"an unexplained loss":                   {[]record{first, with(call(a, ended, 6, 0, "", 10), lost)}, changes[:1], nil, "without a reason"},
 		"two holders, one of which is killed":   {[]record{killed, second}, changes, []fault{{kill, 0, at(6), at(7)}}, "not linearizable"},
 		"a kill soon after another fault":       {[]record{killed, second}, changes, []fault{{"stopped", 0, at(1.5), at(5.9)}, {kill, 0, at(6), at(7)}}, ""},
@@ -61,7 +61,7 @@ func TestRules(t *testing.T) {
 
 func TestGrown(t *testing.T) {
 	for what, test := range map[string]struct {
-		figure func(second int) int
+		metric func(second int) int
 		grown  []string
 	}{
 		"up and down":     {func(second int) int { return 100 + 80*(second%2) }, nil},
@@ -71,7 +71,7 @@ func TestGrown(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			var samples []map[string]int
 			for second := range 62 {
-				samples = append(samples, map[string]int{goroutines: test.figure(second)})
+				samples = append(samples, map[string]int{goroutines: test.metric(second)})
 			}
 			require.Equal(t, test.grown, grown(samples))
 		})

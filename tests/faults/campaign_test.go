@@ -261,7 +261,7 @@ func (c *campaign) finish() {
 		resp, err := c.etcd.Get(c.t.Context(), prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 		return err == nil && resp.Count == 0
 	})
-	etcdtest.EventuallyWithin(c.t, 2*ttl, "each client has one lease at most, and no watch", func() bool {
+	etcdtest.EventuallyWithin(c.t, 2*ttl, "each client has at most one lease and no watches", func() bool {
 		granted, err := c.etcd.Leases(c.t.Context())
 		if err != nil {
 			return false

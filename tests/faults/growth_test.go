@@ -31,11 +31,11 @@ func TestGrowth(t *testing.T) {
 		var samples []map[string]int
 		for _, r := range p.records {
 			if r.Kind == measured {
-				samples = append(samples, r.Figures)
+				samples = append(samples, r.Metrics)
 			}
 		}
 		require.Greater(t, len(samples), 6)
-		t.Logf("at first %v, at last %v", samples[2], samples[len(samples)-2])
+		t.Logf("at the start %v, at the end %v", samples[2], samples[len(samples)-2])
 		for _, grown := range grown(samples) {
 			t.Error(grown)
 		}
@@ -47,19 +47,19 @@ func TestGrowth(t *testing.T) {
 func grown(samples []map[string]int) (all []string) {
 	steady := samples[2:]
 	third := len(steady) / 3
-	for figure := range steady[0] {
-		first, last := median(steady[:third], figure), median(steady[len(steady)-third:], figure)
-		if last > first+first/10+slack[figure] {
-			all = append(all, fmt.Sprintf("%s grew from %d to %d", figure, first, last))
+	for metric := range steady[0] {
+		first, last := median(steady[:third], metric), median(steady[len(steady)-third:], metric)
+		if last > first+first/10+slack[metric] {
+			all = append(all, fmt.Sprintf("%s grew from %d to %d", metric, first, last))
 		}
 	}
 	return all
 }
 
-func median(samples []map[string]int, figure string) int {
+func median(samples []map[string]int, metric string) int {
 	var values []int
 	for _, s := range samples {
-		values = append(values, s[figure])
+		values = append(values, s[metric])
 	}
 	slices.Sort(values)
 	return values[len(values)/2]

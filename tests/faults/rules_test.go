@@ -165,7 +165,7 @@ func (h *history) holds(name string, records []record) (holds []hold) {
 			case r.Kind == acquired && r.Token == at.token:
 				at.client, at.began, at.over[0] = r.by.number, [2]instant{r.From, r.To}, max(at.over[0], r.From)
 				if r.Value != at.value {
-					h.fail("%s: client %d has token %d with %q, and etcd had %q", name, r.by.number, r.Token, r.Value, at.value)
+					h.fail("%s: client %d got token %d with value %q, but etcd stored %q", name, r.by.number, r.Token, r.Value, at.value)
 				}
 				if at.over[0] == r.From {
 					at.over[0] = h.heldUntil(r.by, r.From)
@@ -175,12 +175,12 @@ func (h *history) holds(name string, records []record) (holds []hold) {
 				if r.Err == "" {
 					at.over[1] = r.To
 				}
-			case (r.Kind == failed || r.Kind == gaveUp || r.Kind == refused) && r.Value == at.value:
+			case (r.Kind == failed || r.Kind == gaveUp || r.Kind == rejected) && r.Value == at.value:
 				at.client, at.began[0] = r.by.number, r.From
 			}
 		}
 		if r.Kind == acquired && !slices.ContainsFunc(holds, func(at hold) bool { return at.token == r.Token }) {
-			h.fail("%s: client %d has token %d, and etcd never had that", name, r.by.number, r.Token)
+			h.fail("%s: client %d got token %d, but etcd never had that", name, r.by.number, r.Token)
 		}
 	}
 	return holds
@@ -236,7 +236,7 @@ func modelOf(holds []hold) porcupine.Model {
 				value = holds[at/2].value
 			}
 			switch s.kind {
-			case refused:
+			case rejected:
 				return value != "", at
 			case read:
 				return value == s.value, at
@@ -256,7 +256,7 @@ func operations(records []record, holds []hold) (all []porcupine.Operation) {
 		add(at.client, step{kind: ended, number: 2*i + 1}, at.over[0], at.over[1])
 	}
 	for _, r := range records {
-		if r.Kind == refused || r.Kind == read {
+		if r.Kind == rejected || r.Kind == read {
 			add(r.by.number, step{kind: r.Kind, value: r.Value}, r.From, r.To)
 		}
 	}

@@ -114,7 +114,7 @@ func (u *user) checkContended(h *hold, asked time.Time, contended <-chan struct{
 		waiters = q.waiting
 	}
 	for _, l := range u.locks {
-		if u.queueOf(l) == q && l.untold() { // a waiter may be stuck behind a holder in its own client
+		if u.queueOf(l) == q && l.lossUnnoticed() { // a waiter may be stuck behind a holder in its own client
 			return
 		}
 	}

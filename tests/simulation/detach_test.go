@@ -386,7 +386,7 @@ func (s *simulation) checkHandoff(l *lockState) {
 		s.broken("the detached lock %s went to client %s, which was not waiting", l.name, s.owners[v.lease])
 	}
 	for lease, entered := range l.queue {
-		if entered < left.entered && time.Since(s.restoredAt) > s.remains() {
+		if entered < left.entered && time.Since(s.restoredAt) > s.recoveryTime() {
 			s.broken("the detached lock %s went to client %s ahead of client %s", l.name, s.owners[v.lease], s.owners[lease])
 		}
 	}
@@ -427,11 +427,11 @@ func (s *simulation) checkLeaseRequests(c *client) []grpc.DialOption {
 		case *pb.LeaseKeepAliveRequest:
 			own := s.owners[r.ID] == c.name && !keys.IsDetached(r.ID)
 			if s.owners[r.ID] != "" && !own && !s.called(c.name, "Extend", r.ID) {
-				s.broken("client %s renews a lease of client %s without a call of Extend with its token", c.name, s.owners[r.ID])
+				s.broken("client %s renewed a lease of client %s without calling Extend with its token", c.name, s.owners[r.ID])
 			}
 		case *pb.LeaseRevokeRequest:
 			if s.owners[r.ID] != "" && s.owners[r.ID] != c.name && !s.called(c.name, "Release", r.ID) {
-				s.broken("client %s revokes a lease of client %s without a call of Release with its token", c.name, s.owners[r.ID])
+				s.broken("client %s revoked a lease of client %s without calling Release with its token", c.name, s.owners[r.ID])
 			}
 		}
 	}

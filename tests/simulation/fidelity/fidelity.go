@@ -42,7 +42,7 @@ func Compare(t *testing.T, endpoint string, sequences int) {
 		requests += requestsPerSequence
 	}
 	p.checkUsers()
-	p.checkLeaseRights()
+	p.checkLeasePermissions()
 	p.checkSizes()
 	p.checkExpiry()
 	t.Logf("etcd %s: %d sequences, %d requests", status.Version, sequences, requests)
@@ -74,17 +74,17 @@ type pair struct {
 // do sends a request to both, and requires the same answer. It returns that, or nil after an error.
 func (p *pair) do(user string, r proto.Message) proto.Message {
 	p.t.Helper()
-	answer, err := p.real.do(p.ctx, user, r)
+	want, err := p.real.do(p.ctx, user, r)
 	got, gotErr := p.memory.do(p.ctx, user, r)
 	require.NoError(p.t, p.ctx.Err())
-	if !p.sameError(err, gotErr) || err == nil && !proto.Equal(answer, got) {
-		p.t.Fatalf("%s sends %T\n%v\n\netcd:\n%v %v\n\nin memory:\n%v %v", user, r, r, answer, text(err), got, text(gotErr))
+	if !p.sameError(err, gotErr) || err == nil && !proto.Equal(want, got) {
+		p.t.Fatalf("responses differ when %s sends %T\n%v\n\netcd:\n%v %v\n\nin memory:\n%v %v", user, r, r, want, text(err), got, text(gotErr))
 	}
 	if err != nil {
 		return nil
 	}
-	p.revision = max(p.revision, answer.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision())
-	return answer
+	p.revision = max(p.revision, want.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision())
+	return want
 }
 
 // sameError reports whether two errors are the same. If a request has two faults, etcd before 3.7
@@ -100,9 +100,9 @@ func (p *pair) sameError(a, b error) bool {
 // must is do for a request that cannot fail.
 func (p *pair) must(user string, r proto.Message) proto.Message {
 	p.t.Helper()
-	answer := p.do(user, r)
-	require.NotNil(p.t, answer, "%T %v", r, r)
-	return answer
+	resp := p.do(user, r)
+	require.NotNil(p.t, resp, "%T %v", r, r)
+	return resp
 }
 
 const requestsPerSequence = 200
@@ -112,7 +112,7 @@ func (p *pair) play(seed uint64) {
 	p.t.Helper()
 	defer func() {
 		if p.t.Failed() {
-			p.t.Logf("this was sequence %d", seed)
+			p.t.Logf("failed in sequence %d", seed)
 		}
 	}()
 	g := newGenerator(seed, p)
@@ -126,14 +126,14 @@ func (p *pair) play(seed uint64) {
 		p.do(g.request())
 	}
 	w.finish()
-	if g.withUsers {
+	if g.withAuth {
 		p.disableAuth()
 	}
 }
 
 // begin brings both clusters into the same state, which depends on the sequence only. The history
 // before it stays.
-func (p *pair) begin(g *generator, withUsers bool) {
+func (p *pair) begin(g *generator, withAuth bool) {
 	p.t.Helper()
 	p.must(nobody, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
 	for id := range int64(leases) {
@@ -144,7 +144,7 @@ func (p *pair) begin(g *generator, withUsers bool) {
 		p.must(nobody, &pb.CompactionRequest{Revision: compacted, Physical: true})
 		p.compacted = compacted
 	}
-	if g.withUsers = withUsers; withUsers {
+	if g.withAuth = withAuth; withAuth {
 		p.enableAuth()
 	}
 }
@@ -184,7 +184,7 @@ func (p *pair) checkUsers() {
 }
 
 // checkLeaseRights has the guest use a lease with a key that it may not write.
-func (p *pair) checkLeaseRights() {
+func (p *pair) checkLeasePermissions() {
 	p.t.Helper()
 	const id = leases + 1
 	p.enableAuth()

@@ -16,11 +16,11 @@ const leases = 4
 
 // A generator makes random requests, the same ones for the same seed and answers.
 type generator struct {
-	rand      *rand.Rand
-	pair      *pair
-	withUsers bool
-	watcher   string // the user that opens watches
-	watches   int64
+	rand     *rand.Rand
+	pair     *pair
+	withAuth bool
+	watcher  string // the user that opens watches
+	watches  int64
 }
 
 func newGenerator(seed uint64, p *pair) *generator {

@@ -70,23 +70,23 @@ func (s *server) as(ctx context.Context, user string) context.Context {
 // do sends a request, and returns the answer without what must differ: the IDs of cluster and
 // member, the Raft term, and the exact time that a lease has left.
 func (s *server) do(ctx context.Context, user string, r proto.Message) (proto.Message, error) {
-	answer, err := s.send(s.as(ctx, user), r)
+	resp, err := s.send(s.as(ctx, user), r)
 	if err != nil {
 		return nil, err
 	}
-	if h := answer.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader(); h != nil {
+	if h := resp.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader(); h != nil {
 		h.ClusterId, h.MemberId, h.RaftTerm = 0, 0, 0
 	}
-	switch answer := answer.(type) {
+	switch resp := resp.(type) {
 	case *pb.AlarmResponse:
-		answer.Header = nil // etcd 3.4 gives none
+		resp.Header = nil // etcd 3.4 gives none
 	case *pb.LeaseTimeToLiveResponse:
-		answer.TTL = min(answer.TTL, 1)
-		slices.SortFunc(answer.Keys, bytes.Compare)
+		resp.TTL = min(resp.TTL, 1)
+		slices.SortFunc(resp.Keys, bytes.Compare)
 	case *pb.LeaseLeasesResponse:
-		slices.SortFunc(answer.Leases, func(a, b *pb.LeaseStatus) int { return cmp.Compare(a.ID, b.ID) })
+		slices.SortFunc(resp.Leases, func(a, b *pb.LeaseStatus) int { return cmp.Compare(a.ID, b.ID) })
 	}
-	return answer, nil
+	return resp, nil
 }
 
 func (s *server) send(ctx context.Context, r proto.Message) (proto.Message, error) {

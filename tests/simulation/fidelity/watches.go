@@ -36,7 +36,7 @@ func (p *pair) watch(user string) *watches {
 	for i, s := range []*server{p.real, p.memory} {
 		client, err := s.watches.Watch(s.as(ctx, user))
 		require.NoError(p.t, err)
-		w.both[i] = &stream{name: s.name, client: client, changed: make(chan struct{}), watches: map[int64]*told{}}
+		w.both[i] = &stream{name: s.name, client: client, changed: make(chan struct{}), watches: map[int64]*watchState{}}
 		w.both[i].receiving.Go(w.both[i].receive)
 	}
 	return w
@@ -68,7 +68,7 @@ func (w *watches) await(holds func(*stream) bool) {
 			select {
 			case <-changed:
 			case <-w.pair.ctx.Done():
-				w.pair.t.Fatalf("%s has not sent all that it must:\n%s", s.name, strings.Join(s.lines(), "\n"))
+				w.pair.t.Fatalf("%s did not send the expected watch responses:\n%s", s.name, strings.Join(s.lines(), "\n"))
 			}
 			s.mu.Lock()
 		}
@@ -90,7 +90,7 @@ func (w *watches) finish() {
 	w.await(func(s *stream) bool {
 		for i, r := range w.requests {
 			c := s.created[i]
-			if c.refusal == "" && !s.watches[c.id].canceled && !s.reached(c.id, lastOf(r, before)) {
+			if c.cancelReason == "" && !s.watches[c.id].canceled && !s.reached(c.id, lastOf(r, before)) {
 				return false
 			}
 		}
@@ -159,7 +159,7 @@ func (w *watches) compare() {
 	want, got := w.both[0].lines(), w.both[1].lines()
 	for i, line := range append(want, "the end") {
 		if other := append(got, "the end"); i >= len(other) || line != other[i] {
-			w.pair.t.Fatalf("the streams of %s differ\n\netcd:\n%s\n\nin memory:\n%s\n\nall that etcd has sent:\n%s\n\nwatches: %v",
+			w.pair.t.Fatalf("the watch streams for user %s differ\n\netcd:\n%s\n\nin memory:\n%s\n\neverything etcd sent:\n%s\n\nwatches: %v",
 				w.user, line, other[min(i, len(got))], strings.Join(want, "\n"), w.requests)
 		}
 	}
@@ -175,17 +175,17 @@ type stream struct {
 	changed  chan struct{} // closed and replaced with each response
 	created  []created     // the answers to the requests for watches, in their order
 	progress []int64
-	watches  map[int64]*told
+	watches  map[int64]*watchState
 }
 
 // created is the answer to a request for a watch. The refusal is empty if the watch is open.
 type created struct {
-	id      int64
-	refusal string
+	id           int64
+	cancelReason string
 }
 
 // told is what one watch has got.
-type told struct {
+type watchState struct {
 	canceled bool // because its history is compacted
 	cancels  int
 	events   []*mvccpb.Event
@@ -211,7 +211,7 @@ func (s *stream) add(r *pb.WatchResponse) {
 		if r.Canceled {
 			return
 		}
-		s.watches[r.WatchId] = &told{}
+		s.watches[r.WatchId] = &watchState{}
 	}
 	if r.WatchId < 0 {
 		s.progress = append(s.progress, r.Header.Revision)
@@ -243,7 +243,7 @@ func (s *stream) canceled() (ids []int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.created {
-		if c.refusal == "" && s.watches[c.id].canceled {
+		if c.cancelReason == "" && s.watches[c.id].canceled {
 			ids = append(ids, c.id)
 		}
 	}
@@ -255,8 +255,8 @@ func (s *stream) canceled() (ids []int64) {
 func (s *stream) lines() []string {
 	lines := []string{fmt.Sprint("progress ", s.progress)}
 	for _, c := range s.created {
-		if c.refusal != "" {
-			lines = append(lines, fmt.Sprint("watch ", c.id, " refused: ", c.refusal))
+		if c.cancelReason != "" {
+			lines = append(lines, fmt.Sprint("watch ", c.id, " rejected: ", c.cancelReason))
 			continue
 		}
 		w := s.watches[c.id]

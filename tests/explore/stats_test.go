@@ -7,7 +7,7 @@ import (
 )
 
 // figures summarize what a process has explored.
-type figures struct {
+type stats struct {
 	cases, of int // the number of cases, and how many were to be explored
 	histories int
 	left      int // histories that were skipped because a case had more than -most
@@ -19,16 +19,16 @@ type figures struct {
 	leases   int // checkLeases
 }
 
-const figuresFormat = "explored %d of %d cases: %d histories, %d skipped; " +
+const statsFormat = "explored %d of %d cases: %d histories, %d skipped; " +
 	"checked call outcomes in %d (%d%%) and leases after Close in %d (%d%%); %d cases broke a guarantee"
 
-func (f figures) String() string {
+func (f stats) String() string {
 	percent := func(n int) int { return 100 * n / max(f.histories, 1) }
-	return fmt.Sprintf(figuresFormat, f.cases, f.of, f.histories, f.left,
+	return fmt.Sprintf(statsFormat, f.cases, f.of, f.histories, f.left,
 		f.outcomes, percent(f.outcomes), f.leases, percent(f.leases), f.broken)
 }
 
-func (f *figures) add(other figures) {
+func (f *stats) add(other stats) {
 	f.cases += other.cases
 	f.of += other.of
 	f.histories += other.histories
@@ -39,7 +39,7 @@ func (f *figures) add(other figures) {
 }
 
 // count adds a finished history.
-func (f *figures) count(h *history) {
+func (f *stats) count(h *history) {
 	f.histories++
 	if h.outcomeChecked {
 		f.outcomes++
@@ -49,12 +49,12 @@ func (f *figures) count(h *history) {
 	}
 }
 
-var figuresLine = regexp.MustCompile(`explored \d+ of .*`)
+var statsLine = regexp.MustCompile(`explored \d+ of .*`)
 
 // parseFigures finds the figures in the output of a process.
-func parseFigures(t *testing.T, output string) (f figures) {
+func parseStats(t *testing.T, output string) (f stats) {
 	var percent int
-	_, err := fmt.Sscanf(figuresLine.FindString(output), figuresFormat, &f.cases, &f.of, &f.histories, &f.left,
+	_, err := fmt.Sscanf(statsLine.FindString(output), statsFormat, &f.cases, &f.of, &f.histories, &f.left,
 		&f.outcomes, &percent, &f.leases, &percent, &f.broken)
 	if err != nil {
 		t.Errorf("a subprocess did not print its summary: %v", err)
