@@ -25,7 +25,7 @@ func (u *user) beginWait(method, name string) *wait {
 	return w
 }
 
-// endWaits locks u.mu.
+// endWaits records that the calls have stopped waiting. It locks u.mu.
 func (u *user) endWaits(waits ...*wait) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -34,7 +34,7 @@ func (u *user) endWaits(waits ...*wait) {
 	}
 }
 
-// mayWait records a call of Lead or DoAll, which may wait for its locks at any time until it
+// mayWait records a call to Lead or DoAll, which may wait for its locks at any time until it
 // returns. It locks u.mu.
 func (u *user) mayWait(method string, names ...string) (returned func()) {
 	u.mu.Lock()
@@ -46,7 +46,7 @@ func (u *user) mayWait(method string, names ...string) (returned func()) {
 	return func() { u.endWaits(waits...) }
 }
 
-// kindOf returns what the holder of a key is: a "lock", "slot", "reader" or "writer".
+// kindOf classifies a key as "lock", "slot", "reader" or "writer".
 func kindOf(key string) string {
 	switch {
 	case isSlot(key):
@@ -65,8 +65,9 @@ func publicName(key string) string {
 	return name
 }
 
-// keepOrYield holds a lock for a while, or until done is closed. Some holders then call Contended,
-// and keep the lock until there is a waiter or a missed waiter would have broken the rule.
+// keepOrYield holds a lock for a random time, or until done is closed. Some holders call Contended,
+// and keep the lock until it signals a waiter, often for long enough that a missed signal would
+// exceed [simulation.signalLimit].
 func (u *user) keepOrYield(h *hold, r locker.Report, done <-chan struct{}) {
 	if !u.yields || u.rand.IntN(5) > 0 {
 		u.keep(done)
@@ -91,8 +92,10 @@ func (u *user) keepOrYield(h *hold, r locker.Report, done <-chan struct{}) {
 // signalLimit is how long Contended may take to signal a waiter in the calm.
 func (s *simulation) signalLimit() time.Duration { return 2*grace + s.slack() }
 
-// checkContended checks that the channel that Contended returned at the time asked is closed if and
-// only if another caller has waited. It locks u.mu.
+// checkContended checks the channel that Contended returned at the time asked. If it is closed,
+// another caller must have waited. If it is open, no conflicting caller may have waited for longer
+// than [simulation.signalLimit] since the simulation settled. An open channel is excused if the
+// lock is no longer held, or if either client is closing. It locks u.mu.
 func (u *user) checkContended(h *hold, asked time.Time, contended <-chan struct{}) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -114,7 +117,8 @@ func (u *user) checkContended(h *hold, asked time.Time, contended <-chan struct{
 		waiters = q.waiting
 	}
 	for _, l := range u.locks {
-		if u.queueOf(l) == q && l.lossUnnoticed() { // a waiter may be stuck behind a holder in its own client
+		// A waiter may be stuck behind a holder in its own client.
+		if u.queueOf(l) == q && l.lossUnnoticed() {
 			return
 		}
 	}
@@ -171,7 +175,7 @@ func (u *user) hadWaiter(h *hold) bool {
 	})
 }
 
-// An entry is a client's key in a queue, from one put to the next change.
+// An entry is a version of a queue entry, from one put until the next change.
 type entry struct {
 	lease int64
 	value string
@@ -179,7 +183,7 @@ type entry struct {
 }
 
 // fits reports whether the waiter could use the lock or slot of h. The value of a semaphore's entry
-// begins with the waiter's number of slots.
+// begins with the waiter's slot count.
 func (e *entry) fits(h *hold) bool {
 	slots, _, _ := strings.Cut(e.value, " ")
 	limit, _ := strconv.Atoi(slots)

@@ -36,7 +36,7 @@ type tokenCall struct {
 	lockToken
 }
 
-// A detachment is a call of Detach.
+// A detachment records a call to Detach.
 type detachment struct {
 	client    *client
 	from      *version // the attached lock
@@ -96,8 +96,8 @@ func (s *simulation) count(method string, err error) {
 	s.outcomes[method+": "+outcome]++
 }
 
-// checkError checks that a call fails only if it was canceled, its client was closed, or there are
-// faults.
+// checkError checks that a call failed only because it was canceled or its client was closed. It
+// applies once the simulation has settled, unless a member is down or the call was unlucky.
 func (u *user) checkError(c *call, method, name string, err error) {
 	canceled := c.canceled && (errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded))
 	closed := !u.client.closing.IsZero() && errors.Is(err, locker.ErrClosed)
@@ -107,7 +107,7 @@ func (u *user) checkError(c *call, method, name string, err error) {
 }
 
 // holder calls Holder and checks that it returns a state that the key had during the call. The
-// token is 0 if the lock was free or the call failed.
+// token is 0 if the lock was free or the call failed. It locks u.mu.
 func (u *user) holder(name string) (token int64) {
 	c := u.beginCall(context.Background(), "Holder")
 	h, err := u.client.Holder(c.ctx, name)
@@ -184,7 +184,9 @@ func (u *user) detachSucceeded(d *detachment, h *hold, token int64) *version {
 	return v
 }
 
-// detachFailed checks that Detach had a reason to fail. It locks u.mu.
+// detachFailed checks that Detach had a reason to fail. ErrLost is accepted if the lock was already
+// lost or a backup has been restored. Otherwise it is a violation if the key is still detached by
+// this call, or if it is unchanged in a settled simulation. It locks u.mu.
 func (u *user) detachFailed(c *call, d *detachment, h *hold, held bool, err error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -212,7 +214,8 @@ func (u *user) useToken(t lockToken) {
 		u.keep(nil)
 		u.extend(t)
 	}
-	if u.stormy() && u.rand.IntN(4) == 0 { // a heartbeat, which can span the pause of an etcd leader
+	// Extend repeatedly, like a heartbeat, for long enough to span an etcd leader's pause.
+	if u.stormy() && u.rand.IntN(4) == 0 {
 		for n := u.rand.IntN(30); n > 0 && !errors.Is(u.extend(t), locker.ErrLost); n-- {
 			time.Sleep(upTo(u.rand, grace))
 		}
@@ -250,7 +253,7 @@ func (u *user) useForeignToken() {
 	}
 }
 
-// beginTokenCall starts a call of Extend or Release. It locks u.mu.
+// beginTokenCall starts a call to Extend or Release. It locks u.mu.
 func (u *user) beginTokenCall(method string, t lockToken) *call {
 	u.mu.Lock()
 	u.note("client %s calls %s for %s with token %d", u.client.name, method, t.name, t.token)
@@ -262,8 +265,9 @@ func (u *user) beginTokenCall(method string, t lockToken) *call {
 	return u.beginCall(context.Background(), method)
 }
 
-// checkTokenCall checks the result of Extend or Release. It returns the detached version that had
-// the token during the call, or nil.
+// checkTokenCall checks the result of Extend or Release. The call may succeed only if the token
+// belonged to a detached lock at some point during the call, and must not return ErrLost if the
+// token was valid throughout. It returns that detached version, or nil.
 func (u *user) checkTokenCall(c *call, method string, t lockToken, err error) (v *version) {
 	u.note("client %s: %s of %s with token %d returned %v", u.client.name, method, t.name, t.token, err)
 	kind := "stale"
@@ -299,7 +303,8 @@ func (u *user) extend(t lockToken) error {
 	if err != nil || v == nil {
 		return err
 	}
-	if least := 1800 * time.Millisecond; until.Sub(c.began) < least { // etcd's minimum TTL, less the margin
+	// This is etcd's minimum TTL of 2 s, minus the client's safety margin.
+	if least := 1800 * time.Millisecond; until.Sub(c.began) < least {
 		u.fail("client %s: Extend of %s promised only %v", u.client.name, t.name, until.Sub(c.began))
 	}
 	u.promise(l, v, c.began, until)
@@ -316,7 +321,7 @@ func (u *user) releaseToken(t lockToken) error {
 	v := u.checkTokenCall(c, "Release", t, err)
 	switch {
 	case !u.restoredAt.Before(c.began):
-	case errors.Is(err, locker.ErrLost): // this call changed nothing, so it is no excuse for a broken promise
+	case errors.Is(err, locker.ErrLost): // the call did nothing, so it can't excuse an early loss
 		u.releases[t]--
 		if v != nil {
 			u.checkPromise(u.lock(t.name), v)
@@ -347,7 +352,9 @@ func (s *simulation) promise(l *lockState, v *version, began, until time.Time) {
 // with its token or removed by an operator, a restore or a resumed etcd leader.
 func (s *simulation) checkPromise(l *lockState, v *version) {
 	if d := s.detachments[acquisition{l.name, v.value}]; d == nil || !d.succeeded {
-		return // a failed Detach releases the lock, even if someone got the token from Holder and extended it
+		// A failed Detach releases the lock, even if someone got the token from Holder and extended
+		// it.
+		return
 	}
 	if !v.ended.IsZero() && v.ended.Before(v.until) && !v.excused && s.releases[lockToken{l.name, v.revision}] == 0 {
 		s.broken("%s with token %d was lost %v earlier than promised", l.name, v.revision, v.until.Sub(v.ended))
@@ -374,7 +381,8 @@ func (s *simulation) checkMove(l *lockState, events []*mvccpb.Event) {
 	}
 }
 
-// checkHandoff checks that a detached lock is handed only to the first waiter.
+// checkHandoff checks that a detached lock is handed off only to the first waiter. An external
+// write is excused, and so is the order of a queue that a recent restore brought back.
 func (s *simulation) checkHandoff(l *lockState) {
 	v := l.now
 	if v.previous.excused {
@@ -392,7 +400,9 @@ func (s *simulation) checkHandoff(l *lockState) {
 	}
 }
 
-// toUndo returns the failed Detach that has left l detached, if its client must still release it.
+// toUndo returns the failed Detach that left l detached, or nil if there is none or its client is
+// no longer required to release the lock. That is the case after a restore, or if the client was
+// closed while etcd was unreliable.
 func (s *simulation) toUndo(l *lockState) *detachment {
 	if !l.now.isDetached() {
 		return nil

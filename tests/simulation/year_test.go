@@ -17,9 +17,9 @@ import (
 
 var days = flag.Int("days", 3, "number of days that TestYear simulates")
 
-// Three replicas in Helsinki run a nightly and an hourly job, from the days before summer time
-// begins. Each day has a trouble. Each time of both schedules has a run, or a later one stands for
-// it.
+// Three replicas in Helsinki run a nightly and an hourly job, starting just before daylight saving
+// time begins. Each day brings an outage, a crash, a deployment or downtime. Every tick must be run
+// or be superseded by a later run, and each job may repeat at most one run per simulated day.
 func TestYear(t *testing.T) {
 	t.Parallel()
 	zone, err := time.LoadLocation("Europe/Helsinki")
@@ -42,7 +42,8 @@ func TestYear(t *testing.T) {
 		runs := map[string][]time.Time{}
 		start := func() (stop, kill func()) {
 			etcd := server.Etcd()
-			c, err := locker.NewFromClient(context.Background(), etcd, 600) // a long TTL costs few renewals
+			// A long TTL needs few keepalives, which keeps the test fast.
+			c, err := locker.NewFromClient(context.Background(), etcd, 600)
 			require.NoError(t, err)
 			ctx, cancel := context.WithCancel(context.Background())
 			var working sync.WaitGroup
@@ -72,7 +73,8 @@ func TestYear(t *testing.T) {
 		began, troubles := time.Now(), map[string]int{}
 		for day := range *days {
 			due := schedules["hourly"](began.Add(time.Duration(24*day+r.IntN(12)) * time.Hour))
-			time.Sleep(time.Until(due) - time.Minute + upTo(r, 2*time.Minute)) // before, at, or during a run
+			// Strike before, at or during a run.
+			time.Sleep(time.Until(due) - time.Minute + upTo(r, 2*time.Minute))
 			i, trouble := r.IntN(len(stops)), pick(r, "outage", "death", "deployment", "downtime")
 			troubles[trouble]++
 			switch trouble {

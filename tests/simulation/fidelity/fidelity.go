@@ -1,5 +1,5 @@
-// Package fidelity compares the etcd in memory, internal/memetcd, with a real one. Both get the
-// same random requests, and must return the same answers, errors and events.
+// Package fidelity checks that internal/memetcd, the in-memory etcd, behaves like a real one. It
+// sends both the same random requests, and requires the same responses, errors and watch events.
 package fidelity
 
 import (
@@ -18,15 +18,15 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-// timeout ends a comparison that hangs.
+// timeout limits a whole comparison, in case it hangs.
 const timeout = time.Minute
 
-// Flags make a real etcd fast, because passwords and the disk cost little.
+// Flags are the etcd flags that speed up a comparison, with cheap password hashing and no fsync.
 var Flags = []string{"--bcrypt-cost=4", "--unsafe-no-fsync"}
 
-// Compare plays random sequences of requests, and fails at the first difference. The endpoint is a
-// real etcd with one member that nobody has used yet: both clusters then have the same revisions.
-// In every second sequence authentication is on.
+// Compare sends random sequences of requests to both servers, and fails the test at the first
+// difference. The endpoint must be a fresh single-member etcd, so that the revisions match. Every
+// other sequence runs with authentication enabled.
 func Compare(t *testing.T, endpoint string, sequences int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
@@ -48,7 +48,7 @@ func Compare(t *testing.T, endpoint string, sequences int) {
 	t.Logf("etcd %s: %d sequences, %d requests", status.Version, sequences, requests)
 }
 
-// serve starts an etcd in memory, which ends with the test.
+// serve starts an in-memory etcd that runs until the test ends.
 func serve(t *testing.T, version string) (address string) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -61,17 +61,18 @@ func serve(t *testing.T, version string) (address string) {
 	return l.Addr().String()
 }
 
-// A pair is a real etcd and one in memory that get the same requests.
+// A pair is a real etcd and an in-memory one that receive the same requests.
 type pair struct {
 	t            *testing.T
 	ctx          context.Context
 	real, memory *server
 	old          bool  // etcd is older than 3.7
-	revision     int64 // of the last answer
+	revision     int64 // the highest revision in any response
 	compacted    int64
 }
 
-// do sends a request to both, and requires the same answer. It returns that, or nil after an error.
+// do sends a request to both servers and requires the same result. It returns the response, or nil
+// if both returned an error.
 func (p *pair) do(user string, r proto.Message) proto.Message {
 	p.t.Helper()
 	want, err := p.real.do(p.ctx, user, r)
@@ -87,8 +88,8 @@ func (p *pair) do(user string, r proto.Message) proto.Message {
 	return want
 }
 
-// sameError reports whether two errors are the same. If a request has two faults, etcd before 3.7
-// may name the other one.
+// sameError reports whether two errors are equivalent. If a request is invalid in two ways, etcd
+// before 3.7 may report the other problem.
 func (p *pair) sameError(a, b error) bool {
 	faults := []error{rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCCompacted}
 	isFault := func(err error) bool {
@@ -97,7 +98,7 @@ func (p *pair) sameError(a, b error) bool {
 	return text(a) == text(b) || p.old && isFault(a) && isFault(b)
 }
 
-// must is do for a request that cannot fail.
+// must is like do, but requires the request to succeed.
 func (p *pair) must(user string, r proto.Message) proto.Message {
 	p.t.Helper()
 	resp := p.do(user, r)
@@ -107,7 +108,8 @@ func (p *pair) must(user string, r proto.Message) proto.Message {
 
 const requestsPerSequence = 200
 
-// play plays one sequence: a random part, and an end in which every watch gets an event.
+// play runs one sequence of random requests, then triggers an event on every watch and compares the
+// watch streams.
 func (p *pair) play(seed uint64) {
 	p.t.Helper()
 	defer func() {
@@ -131,8 +133,8 @@ func (p *pair) play(seed uint64) {
 	}
 }
 
-// begin brings both clusters into the same state, which depends on the sequence only. The history
-// before it stays.
+// begin resets both clusters to a state that depends only on the sequence, except that the revision
+// history of earlier sequences remains.
 func (p *pair) begin(g *generator, withAuth bool) {
 	p.t.Helper()
 	p.must(nobody, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
@@ -159,11 +161,12 @@ func (p *pair) enableAuth() {
 func (p *pair) disableAuth() {
 	p.t.Helper()
 	p.must(root, &pb.AuthDisableRequest{})
-	clear(p.real.tokens) // etcd 3.4 refuses old tokens also without authentication
+	clear(p.real.tokens) // etcd 3.4 rejects old auth tokens even when authentication is disabled
 	clear(p.memory.tokens)
 }
 
-// checkUsers sends requests that only root may send, and those that end the tokens of a user.
+// checkUsers compares requests that only root may send, including one that invalidates a user's
+// auth tokens.
 func (p *pair) checkUsers() {
 	p.t.Helper()
 	p.enableAuth()
@@ -183,7 +186,8 @@ func (p *pair) checkUsers() {
 	p.disableAuth()
 }
 
-// checkLeaseRights has the guest use a lease with a key that it may not write.
+// checkLeasePermissions compares what happens when the guest uses a lease that has a key it may not
+// write.
 func (p *pair) checkLeasePermissions() {
 	p.t.Helper()
 	const id = leases + 1
@@ -192,7 +196,7 @@ func (p *pair) checkLeasePermissions() {
 	put := &pb.PutRequest{Key: []byte("a"), Lease: id}
 	txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
 	nested := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: txn}}}}
-	for _, key := range []string{"c", "b"} { // the guest may write c
+	for _, key := range []string{"c", "b"} { // the guest may write c, but not b
 		p.must(root, &pb.PutRequest{Key: []byte(key), Lease: id})
 		for _, r := range []proto.Message{put, txn, nested, &pb.LeaseKeepAliveRequest{ID: id}, &pb.LeaseTimeToLiveRequest{ID: id, Keys: true}} {
 			p.do(guest, r)
@@ -203,7 +207,7 @@ func (p *pair) checkLeasePermissions() {
 	p.disableAuth()
 }
 
-// checkSizes sends requests around the limits of etcd.
+// checkSizes compares requests just below and above etcd's limits on size and operation count.
 func (p *pair) checkSizes() {
 	p.t.Helper()
 	for _, size := range []int{1<<20 + 1<<19 - 100, 1<<20 + 1<<19, 2<<20 + 1} {
@@ -217,8 +221,8 @@ func (p *pair) checkSizes() {
 	p.do(nobody, &pb.TxnRequest{Failure: append([]*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: nested}}}, many[:30]...)})
 }
 
-// checkExpiry lets a lease expire, which deletes its keys in one revision. The shortest lease lasts
-// for 2 s.
+// checkExpiry compares the expiry of a lease, which deletes all its keys in one revision. It takes
+// 2 s, which is etcd's minimum TTL.
 func (p *pair) checkExpiry() {
 	p.t.Helper()
 	const id = leases + 1

@@ -8,7 +8,7 @@ import (
 
 func TestMain(m *testing.M) { etcdtest.Main(m) }
 
-// TestFidelity compares with the newest etcd. The package versions does so with the older ones.
+// TestFidelity runs the comparison against the newest etcd. tests/versions covers the older ones.
 func TestFidelity(t *testing.T) {
 	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: Flags})
 	Compare(t, cluster.Endpoints()[0], 16)

@@ -10,11 +10,11 @@ import (
 
 var keys = []string{"a", "b", "b/1", "b/2", "b/3", "c", "d"}
 
-// leases is how many leases there are. Their IDs begin with 1, and their TTLs are so long that none
-// expires.
+// leases is the number of leases that random requests can grant. Their IDs start at 1, and their
+// TTLs are so long that none expires.
 const leases = 4
 
-// A generator makes random requests, the same ones for the same seed and answers.
+// A generator produces random requests. They depend only on the seed and on earlier responses.
 type generator struct {
 	rand     *rand.Rand
 	pair     *pair
@@ -33,14 +33,15 @@ func (g *generator) user() string { return []string{root, guest, guest, guest, n
 
 func (g *generator) key() []byte { return []byte(keys[g.rand.IntN(len(keys))]) }
 
-// end returns the end of a range, which may be before its start. Most ranges are one key.
+// end returns a range end, which may sort before the range's start. Half of the time it returns
+// nil, which selects a single key.
 func (g *generator) end() []byte {
 	return [][]byte{nil, nil, nil, []byte("b0"), []byte("c"), {0}}[g.rand.IntN(6)]
 }
 
 func (g *generator) value() []byte { return []byte{byte('x' + g.rand.IntN(3))} }
 
-// revision returns 0, or a revision from before the compaction until some that are still to come.
+// revision returns 0, or a recent revision that may be compacted or slightly in the future.
 func (g *generator) revision() int64 {
 	if g.rand.IntN(3) > 0 {
 		return 0
@@ -49,7 +50,8 @@ func (g *generator) revision() int64 {
 	return from + g.rand.Int64N(g.pair.revision+3-from)
 }
 
-func (g *generator) lease() int64 { return int64(g.rand.IntN(leases + 2)) } // 0 is none, and the last one never exists
+// lease returns a random lease ID, which may be 0 for no lease, or one that is never granted.
+func (g *generator) lease() int64 { return int64(g.rand.IntN(leases + 2)) }
 
 func (g *generator) request() (user string, r proto.Message) {
 	return g.user(), g.message()
@@ -69,7 +71,7 @@ func (g *generator) message() proto.Message {
 		return &pb.LeaseKeepAliveRequest{ID: g.lease()}
 	case 6:
 		return &pb.AlarmRequest{Action: pb.AlarmRequest_AlarmAction(g.rand.IntN(3)), Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
-	case 7, 8: // so that the alarm does not last
+	case 7, 8: // clear the alarm more often than it is raised
 		return &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
 	case 9, 10, 11:
 		return g.get()
@@ -118,7 +120,8 @@ func (g *generator) op(depth int) *pb.RequestOp {
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: g.put()}}
 	case n < 4:
 		d := g.delete()
-		if bytes.Equal(d.RangeEnd, []byte{0}) { // etcd crashes if a put that ignores the lease follows in the same transaction
+		// etcd crashes if a put with IgnoreLease follows such a delete in the same transaction.
+		if bytes.Equal(d.RangeEnd, []byte{0}) {
 			d.RangeEnd = nil
 		}
 		return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}
@@ -154,11 +157,11 @@ func (g *generator) get() *pb.RangeRequest {
 	return r
 }
 
-// watch returns a request for a watch. Some leave the choice of the ID to etcd, and some name one
-// that is in use. Both are for a key that all users may read, because etcd 3.4 ends the watch whose
-// ID is in a refusal for want of rights.
+// watch returns a random create request. Some requests let etcd choose the watch ID, and some ask
+// for an ID that may be in use. Both kinds watch a key that every user can read, because when etcd
+// 3.4 denies a request, it cancels the existing watch with the ID in that response.
 func (g *generator) watch() *pb.WatchCreateRequest {
-	const firstID = 100 // etcd chooses low ones
+	const firstID = 100 // above the IDs that etcd assigns
 	r := &pb.WatchCreateRequest{Key: g.key(), RangeEnd: g.end(), PrevKv: g.rand.IntN(2) == 0, StartRevision: g.revision()}
 	if g.rand.IntN(3) == 0 {
 		r.Filters = []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_FilterType(g.rand.IntN(2))}

@@ -19,15 +19,15 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// The senders of requests. A guest has rights to some keys.
+// The users that send requests. nobody has no auth token, and guest has permissions on some keys.
 const (
 	nobody = "nobody"
 	root   = "root"
 	guest  = "guest"
 )
 
-// A server is one of the two etcds. Its clients are those of gRPC: clientv3 would send requests
-// again, and change errors.
+// A server is a connection to one of the two etcd servers. It uses raw gRPC clients, because
+// clientv3 would retry requests and convert errors.
 type server struct {
 	name        string
 	kv          pb.KVClient
@@ -35,7 +35,7 @@ type server struct {
 	watches     pb.WatchClient
 	auth        pb.AuthClient
 	maintenance pb.MaintenanceClient
-	tokens      map[string]string // of the users
+	tokens      map[string]string // auth tokens, by user
 }
 
 func dial(t *testing.T, name, address string) *server {
@@ -49,7 +49,7 @@ func dial(t *testing.T, name, address string) *server {
 	}
 }
 
-// authenticate gets new tokens.
+// authenticate gets new auth tokens for root and guest.
 func (s *server) authenticate(t *testing.T, ctx context.Context) {
 	t.Helper()
 	for _, user := range []string{root, guest} {
@@ -59,7 +59,7 @@ func (s *server) authenticate(t *testing.T, ctx context.Context) {
 	}
 }
 
-// as returns the context of the requests of a user.
+// as returns a context that carries the user's auth token, if there is one.
 func (s *server) as(ctx context.Context, user string) context.Context {
 	if token := s.tokens[user]; token != "" {
 		return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, token)
@@ -67,8 +67,9 @@ func (s *server) as(ctx context.Context, user string) context.Context {
 	return ctx
 }
 
-// do sends a request, and returns the answer without what must differ: the IDs of cluster and
-// member, the Raft term, and the exact time that a lease has left.
+// do sends a request and normalizes the response, removing what legitimately differs between
+// servers: the cluster and member IDs, the Raft term, a lease's exact remaining TTL, and the order
+// of lease listings.
 func (s *server) do(ctx context.Context, user string, r proto.Message) (proto.Message, error) {
 	resp, err := s.send(s.as(ctx, user), r)
 	if err != nil {
@@ -79,7 +80,7 @@ func (s *server) do(ctx context.Context, user string, r proto.Message) (proto.Me
 	}
 	switch resp := resp.(type) {
 	case *pb.AlarmResponse:
-		resp.Header = nil // etcd 3.4 gives none
+		resp.Header = nil // etcd 3.4 omits it
 	case *pb.LeaseTimeToLiveResponse:
 		resp.TTL = min(resp.TTL, 1)
 		slices.SortFunc(resp.Keys, bytes.Compare)
@@ -138,7 +139,7 @@ func (s *server) send(ctx context.Context, r proto.Message) (proto.Message, erro
 	}
 }
 
-// keepAlive renews a lease once.
+// keepAlive sends one keepalive on a new stream.
 func (s *server) keepAlive(ctx context.Context, r *pb.LeaseKeepAliveRequest) (proto.Message, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -152,7 +153,7 @@ func (s *server) keepAlive(ctx context.Context, r *pb.LeaseKeepAliveRequest) (pr
 	return stream.Recv()
 }
 
-// text returns the code and the message of an error.
+// text formats an error's gRPC code and message.
 func text(err error) string {
 	if err == nil {
 		return ""
@@ -161,8 +162,8 @@ func text(err error) string {
 	return fmt.Sprint(s.Code(), ": ", s.Message())
 }
 
-// addUsers makes root, who may do everything, and a guest, who may read b to d, write c and what is
-// after it, do both with a, and watch the marker.
+// addUsers creates root and guest, and compares some invalid auth requests along the way. The guest
+// can read and write a, read the range [b, d), write every key from c onward, and watch the marker.
 func (p *pair) addUsers() {
 	p.t.Helper()
 	p.do(nobody, &pb.AuthEnableRequest{})

@@ -13,14 +13,14 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// marker is a key that random requests do not use, and firstMarkerID is higher than the IDs of
-// their watches.
+// marker is a key that random requests never use, and firstMarkerID is higher than the ID of any
+// random watch.
 const (
 	marker        = "A"
 	firstMarkerID = 1000
 )
 
-// watches are the same watches on both servers, on one stream each.
+// watches is a set of identical watches on both servers, with one stream for each server.
 type watches struct {
 	pair     *pair
 	user     string
@@ -42,7 +42,7 @@ func (p *pair) watch(user string) *watches {
 	return w
 }
 
-// create opens a watch on both, and waits until both have answered.
+// create opens a watch on both servers, and waits for both responses.
 func (w *watches) create(r *pb.WatchCreateRequest) {
 	w.pair.t.Helper()
 	w.requests = append(w.requests, r)
@@ -57,7 +57,7 @@ func (w *watches) send(r *pb.WatchRequest) {
 	}
 }
 
-// await waits until something holds for both.
+// await blocks until holds returns true for both streams.
 func (w *watches) await(holds func(*stream) bool) {
 	w.pair.t.Helper()
 	for _, s := range w.both {
@@ -76,7 +76,8 @@ func (w *watches) await(holds func(*stream) bool) {
 	}
 }
 
-// finish gives every watch an event, waits for these, and compares all that the watches have got.
+// finish triggers an event on every watch, waits for those events, and compares everything that the
+// two streams received.
 func (w *watches) finish() {
 	w.pair.t.Helper()
 	w.pair.must(root, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
@@ -100,8 +101,8 @@ func (w *watches) finish() {
 	w.compare()
 }
 
-// lastOf returns the revision of the last event that a watch gets from finish: the deletion of all
-// keys, or, if the watch leaves out deletions, the last put in its range.
+// lastOf returns the revision of the last event that finish triggers on a watch. That is the
+// deletion of all keys or, if the watch filters out deletions, the last put in its range.
 func lastOf(r *pb.WatchCreateRequest, before int64) int64 {
 	if !slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE) {
 		return before + int64(len(keys)) + 1
@@ -119,12 +120,12 @@ func lastOf(r *pb.WatchCreateRequest, before int64) int64 {
 	return last
 }
 
-// askForProgress asks how far the streams have come: with all watches, and without those whose
-// history is compacted.
+// askForProgress requests a progress notification twice: first with all watches, and then after
+// canceling those whose start revision was compacted.
 func (w *watches) askForProgress() {
 	w.pair.t.Helper()
 	if w.both[0].isIdle() {
-		return // the user may watch nothing, and not the marker either
+		return // the user has no permission to watch anything, including the marker
 	}
 	w.progress(firstMarkerID)
 	canceled := w.both[0].canceled()
@@ -137,19 +138,19 @@ func (w *watches) askForProgress() {
 	w.progress(firstMarkerID + 1)
 }
 
-// progress asks for progress, which may have no answer. An event of a watch that is opened later
-// shows that none will come.
+// progress requests a progress notification, which etcd may never send. To know when to stop
+// waiting, it then opens a watch on the marker and waits for an event on that watch.
 func (w *watches) progress(markerID int64) {
 	w.pair.t.Helper()
 	w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
 	w.create(&pb.WatchCreateRequest{Key: []byte(marker), WatchId: markerID})
 	w.pair.must(root, &pb.PutRequest{Key: []byte(marker)})
-	w.await(func(s *stream) bool { // the earlier watch of the marker gets the event as well
+	w.await(func(s *stream) bool { // the earlier marker watch gets the event too
 		return s.reached(firstMarkerID, w.pair.revision) && s.reached(markerID, w.pair.revision)
 	})
 }
 
-// compare ends both streams, and requires that they have sent the same.
+// compare closes both streams, and requires that they received the same responses.
 func (w *watches) compare() {
 	w.pair.t.Helper()
 	w.end()
@@ -165,28 +166,28 @@ func (w *watches) compare() {
 	}
 }
 
-// A stream is a stream of watches, and what has come on it.
+// A stream is a watch stream and everything received on it.
 type stream struct {
 	name      string
 	client    pb.Watch_WatchClient
 	receiving sync.WaitGroup
 
-	mu       sync.Mutex    // guards all below
+	mu       sync.Mutex    // guards the fields below
 	changed  chan struct{} // closed and replaced with each response
-	created  []created     // the answers to the requests for watches, in their order
+	created  []created     // the responses to create requests, in order
 	progress []int64
 	watches  map[int64]*watchState
 }
 
-// created is the answer to a request for a watch. The refusal is empty if the watch is open.
+// created is the response to a create request. cancelReason is empty if the watch was opened.
 type created struct {
 	id           int64
 	cancelReason string
 }
 
-// told is what one watch has got.
+// A watchState is what one watch has received.
 type watchState struct {
-	canceled bool // because its history is compacted
+	canceled bool // because its start revision was compacted
 	cancels  int
 	events   []*mvccpb.Event
 }
@@ -225,8 +226,7 @@ func (s *stream) add(r *pb.WatchResponse) {
 	}
 }
 
-// reached reports whether a watch has got an event of that revision, or of a later one. s.mu must
-// be held.
+// reached reports whether a watch has received an event at or after revision. s.mu must be held.
 func (s *stream) reached(id, revision int64) bool {
 	w := s.watches[id]
 	return w != nil && len(w.events) > 0 && w.events[len(w.events)-1].Kv.ModRevision >= revision
@@ -238,7 +238,7 @@ func (s *stream) isIdle() bool {
 	return len(s.watches) == 0
 }
 
-// canceled returns the watches whose history is compacted.
+// canceled returns the IDs of the watches whose start revision was compacted.
 func (s *stream) canceled() (ids []int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -250,8 +250,8 @@ func (s *stream) canceled() (ids []int64) {
 	return ids
 }
 
-// lines returns all that has come, in an order that does not depend on how it was divided into
-// responses.
+// lines formats everything that the stream received, in a way that does not depend on how events
+// were batched into responses.
 func (s *stream) lines() []string {
 	lines := []string{fmt.Sprint("progress ", s.progress)}
 	for _, c := range s.created {
