@@ -12,14 +12,13 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// lock is the name of the lock that all calls of a case use. DoAll and Quit also hold the lock
-// second.
+// lock is the name of the lock that all calls in a case use. DoAll and Quit also acquire second.
 const (
 	lock   = "a"
 	second = "b"
 )
 
-// Only calls of one family can be in the way of each other.
+// A family is a group of calls that can conflict with each other. A case never mixes families.
 type family int
 
 const (
@@ -29,7 +28,7 @@ const (
 	partitions
 )
 
-// isKey reports whether a key shows this hold.
+// isKey reports whether key is the kind of etcd key that backs h.
 func (h *hold) isKey(key string) bool {
 	switch {
 	case h.family == locks:
@@ -42,20 +41,20 @@ func (h *hold) isKey(key string) bool {
 	return key == keys.Door(h.lock)
 }
 
-// reads reports whether several holders may have the lock with this call.
+// reads reports whether the call acquires a read lock.
 func (c call) reads() bool { return strings.HasSuffix(c.name, "Read") }
 
-// A call uses the lock in one of the ways that there are.
+// A call is one way to use the lock.
 type call struct {
 	name        string
 	family      family
-	waits       bool          // for other holders
-	longRunning bool          // ends only with its ctx
-	polls       bool          // reads now and then whether the lock is free, instead of waiting in the queue
-	stores      bool          // sends a request before the release, which stores that a job is done
-	leaves      bool          // returns before the client has released the lock
+	waits       bool          // waits for other holders, with no time limit
+	longRunning bool          // returns only when its context is done
+	polls       bool          // polls the lock instead of waiting in the queue
+	stores      bool          // stores the job's completed tick before it releases the lock
+	leaves      bool          // may return before the lock is released
 	expires     bool          // leaves the lock to expire, which takes a TTL
-	use         func(u *user) // acquires the lock, keeps it until it is the turn of the user, and releases it
+	use         func(u *user) // acquires the lock, holds it until its turn, and releases it
 }
 
 var calls = []call{
@@ -103,7 +102,7 @@ var calls = []call{
 	{name: "Share", family: partitions, waits: true, longRunning: true, polls: true, use: share},
 }
 
-// reported is the use of a call that returns a Report.
+// reported builds call.use from a method that returns a [locker.Report].
 func reported(acquire func(u *user) locker.Report) func(*user) {
 	return func(u *user) {
 		r := acquire(u)
@@ -118,7 +117,7 @@ func reported(acquire func(u *user) locker.Report) func(*user) {
 	}
 }
 
-// work is what a function does under locks.
+// work is the body of a callback that runs under the named locks.
 func (u *user) work(ctx context.Context, names ...string) error {
 	var all []*hold
 	for _, name := range names {
@@ -129,13 +128,13 @@ func (u *user) work(ctx context.Context, names ...string) error {
 	return nil
 }
 
-// keep blocks until it is the turn of the user to release the lock, or until the lock is lost.
+// keep blocks until it is the user's turn to release the lock, or until done is closed.
 func (u *user) keep(done <-chan struct{}) {
 	u.await(&event{text: u.name + " releases the lock", turn: ends}, done)
 }
 
-// quit acquires two locks with one quit channel. A value on it releases one of them, and its end
-// both.
+// quit acquires two locks with one quit channel. Sending a value must release one of them, and
+// closing the channel must release both.
 func quit(u *user) {
 	quit := make(chan bool)
 	first := u.client.LockWait(u.ctx, lock, u.name, quit)
@@ -172,7 +171,7 @@ func quit(u *user) {
 	u.returned(true, nil)
 }
 
-// checkQuit checks that one lock ends after a value on the quit channel of two.
+// checkQuit checks that a value sent on a shared quit channel releases exactly one of two locks.
 func (u *user) checkQuit(first, other locker.Report) {
 	select {
 	case <-first.Done:
@@ -185,7 +184,7 @@ func (u *user) checkQuit(first, other locker.Report) {
 	}
 }
 
-// share works on partitions for a while.
+// share calls Share until the user's participation ends.
 func share(u *user) {
 	go u.giveUpLater(nil)
 	err := u.client.Share(u.ctx, lock, u.name, u.slots(), func(ctx context.Context, _ int, _ int64) error {
@@ -197,12 +196,12 @@ func share(u *user) {
 	u.returned(true, u.unless(err))
 }
 
-// A replica takes part in Schedule and Share for so long that jobs run, and partitions move. The
-// next one takes part for longer.
+// participation is how long the first replica stays in Schedule or Share, which is long enough for
+// jobs to run and partitions to move. Each further replica stays that much longer.
 const participation = 5 * time.Second
 
-// giveUpLater ends a call of Schedule or Share. finished is closed when the job is done, and may be
-// nil.
+// giveUpLater cancels a Schedule or Share call when the user's participation ends, or after
+// finished is closed. finished signals that the job is done, and may be nil.
 func (u *user) giveUpLater(finished <-chan struct{}) {
 	end := &event{text: u.name + " stops participating", turn: slow, moved: true}
 	end.due = time.Now().Add(participation * time.Duration(1+slices.Index(u.users, u)))
@@ -213,7 +212,7 @@ func (u *user) giveUpLater(finished <-chan struct{}) {
 	u.giveUp()
 }
 
-// unless returns an error if the ctx of the user does not explain it.
+// unless returns err, unless it is the error of the user's own context.
 func (u *user) unless(err error) error {
 	if u.ctx.Err() != nil && errors.Is(err, u.ctx.Err()) {
 		return nil
@@ -221,7 +220,7 @@ func (u *user) unless(err error) error {
 	return err
 }
 
-// schedule runs a job that is due when the calls begin, and again an hour later.
+// schedule calls Schedule for an hourly job that is already due.
 func schedule(u *user) {
 	go u.giveUpLater(u.finished)
 	err := u.client.Schedule(u.ctx, lock, u.name, hourly{}, func(ctx context.Context, tick time.Time, _ int64) error { return u.runJob(ctx, tick) })
@@ -232,7 +231,7 @@ type hourly struct{}
 
 func (hourly) Next(t time.Time) time.Time { return t.Truncate(time.Hour).Add(time.Hour) }
 
-// runJob is the function of Once and Schedule.
+// runJob is the callback for Once and Schedule.
 func (u *user) runJob(ctx context.Context, tick time.Time) error {
 	u.checkJob(tick)
 	u.work(ctx, lock)

@@ -9,7 +9,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// checkClosed checks that Close has returned in time, and that it leaves nothing.
+// checkClosed checks that Close returned in time, and that the client's Stats show nothing in use.
+// With injected delays, waiters may not have returned yet.
+//
+// If Close succeeded, the client must also have left no keys other than detached locks. That is not
+// checked after a late message or a restore, either of which can make a key appear.
 func (c *client) checkClosed(err error, took time.Duration) {
 	if took > timeout+grace {
 		c.broken("Close of client %s took %v", c.name, took)
@@ -51,8 +55,8 @@ func (c *client) checkLeases() {
 }
 
 // checkLeftovers waits until the open clients have no keys left. An unused key must be gone one TTL
-// after the last fault: either its lease expires, or the janitor finds it, which lists the keys at
-// least once per TTL.
+// after the last fault, because either its lease expires or the janitor, which lists the keys at
+// least once per TTL, finds it. A hidden restore allows longer; see [history.sweepDelay].
 func (h *history) checkLeftovers() {
 	began := time.Now()
 	deadline := func() time.Time { return h.calmSince(began).Add(max(ttl, h.sweepDelay()) + pauses) }
@@ -70,8 +74,8 @@ func (h *history) sweepDelay() time.Duration {
 	return 0
 }
 
-// checkExpired waits for the remaining events after all clients are closed. Nothing sends
-// keepalives anymore, so every lease must expire within one TTL of the last fault.
+// checkExpired runs the remaining events after all clients are closed. With no more keepalives,
+// every lease must expire within one TTL of the last fault.
 func (h *history) checkExpired() {
 	began := time.Now()
 	expired := func() bool {
@@ -96,11 +100,12 @@ func (h *history) calmSince(t time.Time) time.Time {
 	return t
 }
 
-// ofLibrary says for each address in the code whether only goroutines of a client run it.
+// inLibrary caches, for each program counter, whether it is in internal/protocol or a subpackage of
+// internal/etcd. Only a client's goroutines run that code.
 var inLibrary = map[uintptr]bool{}
 
-// checkGoroutines checks that no goroutine of a client is left, although the connections to etcd
-// are open. Only one history runs in a process at a time.
+// checkGoroutines checks that the closed clients have leaked no goroutines, while their etcd
+// connections are still open. It can inspect the whole process because histories run one at a time.
 func (h *history) checkGoroutines() {
 	running := make([]runtime.StackRecord, 1000)
 	n, _ := runtime.GoroutineProfile(running)
@@ -119,7 +124,7 @@ func (h *history) checkGoroutines() {
 	}
 }
 
-// stacks returns the stacks of all goroutines in the bubble of a history.
+// stacks returns the stack traces of all goroutines in the history's synctest bubble.
 func stacks() (all string) {
 	text := make([]byte, 1<<20)
 	text = text[:runtime.Stack(text, true)]

@@ -8,7 +8,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// yielding is the use of a holder that releases the lock early if another caller is waiting.
+// yielding builds call.use for a holder that releases the lock as soon as Contended signals a
+// waiter.
 func yielding(acquire func(u *user) locker.Report) func(*user) {
 	return func(u *user) {
 		r := acquire(u)
@@ -34,17 +35,20 @@ func yielding(acquire func(u *user) locker.Report) func(*user) {
 	}
 }
 
-// conflicts reports whether another user's call has to wait for this hold.
+// conflicts reports whether u is another user whose call has to wait for h.
 func (h *hold) conflicts(u *user) bool { return u != h.user && !(h.reads() && u.reads()) }
 
-// checkSignal checks that Contended was closed for a reason. A caller that has returned may have
-// left a key behind only if a fault affected it or a restore brought the key back.
+// checkSignal checks that Contended was closed because a conflicting caller was waiting. A caller
+// that has already returned counts only if a fault affected it, since it may have left a key
+// behind. A spurious signal is excused after an external write or a restore, or if a fault affected
+// the holder itself.
 func (h *hold) checkSignal() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.note("%s is told of a waiter", h.name)
 	explains := func(u *user) bool {
-		queues := u.waits && !u.polls || u.call.name == "Briefly" || u.call.name == "TryWrite" // which may hold the door briefly
+		// TryWrite counts because it may hold the door briefly.
+		queues := u.waits && !u.polls || u.call.name == "Briefly" || u.call.name == "TryWrite"
 		return h.conflicts(u) && queues && u.called > 0 && (u.ended == 0 || u.ended >= h.began || u.isAffected())
 	}
 	if !slices.ContainsFunc(h.users, explains) && len(h.taken) == 0 && h.restores == 0 && !h.isAffected() {
@@ -52,7 +56,9 @@ func (h *hold) checkSignal() {
 	}
 }
 
-// checkNoSignal checks that no waiter was missed by the time that all messages have arrived.
+// checkNoSignal checks that Contended has missed no waiter by the time the holder releases the
+// lock. It applies only if all messages must have arrived by then: no choice moved the release or
+// delayed a message past it, and there were no disturbances or injected delays.
 func (h *hold) checkNoSignal(release *event) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -61,10 +67,12 @@ func (h *hold) checkNoSignal(release *event) {
 	}
 }
 
-// checkWaiters checks that Contended is closed once a caller has waited this long without any
-// fault. The caller must hold mu.
+// checkWaiters checks that Contended is closed once a conflicting caller has waited for the
+// duration most since the last fault. It is skipped if an external writer removed the holder's key,
+// or recently removed any key. The caller must hold mu.
 func (h *hold) checkWaiters(most time.Duration) {
-	unnoticed := func(t taken) bool { return time.Since(t.at) <= h.notice()+most } // it may have been the waiter's key
+	// The removed key may have been the waiter's.
+	unnoticed := func(t taken) bool { return time.Since(t.at) <= h.notice()+most }
 	if h.contended == nil || syncutil.Closed(h.contended) || h.wasTaken() != nil || slices.ContainsFunc(h.taken, unnoticed) {
 		return
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// mostUndo is how long a detached lock may stay after Detach has failed and the faults are over.
+// maxUndo is how long a lock may stay detached after Detach has failed and the faults are over.
 const maxUndo = time.Second
 
 // detachAndRelease detaches the lock. The last client, which may be another one, then extends it
@@ -73,7 +73,7 @@ func detachOrTamper(u *user) {
 	}
 }
 
-// detach detaches the lock that a call has acquired. It returns a hold that lasts for as long as
+// detach detaches the lock that a call has acquired. It returns a [hold] that lasts for as long as
 // the API lets the user rely on the lock, or nil if the call or Detach failed.
 func (u *user) detach(r locker.Report) *hold {
 	if r.Msg != locker.Success {
@@ -109,7 +109,7 @@ func (u *user) detach(r locker.Report) *hold {
 	return h
 }
 
-// trustUntil records until when the user may rely on a detached lock.
+// trustUntil sets the time until which the user may rely on a detached lock.
 func (h *hold) trustUntil(until time.Time) {
 	h.until = until
 	if h.expiry != nil && h.expiry.Stop() {
@@ -117,7 +117,13 @@ func (h *hold) trustUntil(until time.Time) {
 	}
 }
 
-// byToken makes a call on a detached lock, and checks its duration and its error.
+// byToken runs call, an Extend or Release by the given client, and checks that it returns in time.
+// It accepts only these errors:
+//   - ErrLost, if the promised time has passed, the key was tampered with, or a backup was
+//     restored.
+//   - ErrNoAnswer, if the client's messages may have been delayed.
+//   - ErrClosed, if the client was closed.
+//   - ErrTwoClusters, if a restore changed the cluster ID.
 func (h *hold) byToken(what string, by *client, call func() error) error {
 	began := time.Now()
 	err := call()
@@ -162,7 +168,8 @@ func (h *history) sharesToken(kv *mvccpb.KeyValue) bool {
 	})
 }
 
-// checkUndone checks that a client releases the lock after Detach has failed.
+// checkUndone checks that a client releases the lock within [maxUndo] after Detach has failed. It
+// is excused if it was closed or a backup was restored.
 func (h *history) checkUndone() {
 	kv := keys.OrZero(h.keys[lock])
 	for _, u := range h.users {
@@ -174,7 +181,8 @@ func (h *history) checkUndone() {
 	}
 }
 
-// mayLeave reports whether a lease may outlive Close because it belongs to a detached lock.
+// mayLeave reports whether a lease may outlive Close because it belongs to a detached lock. After a
+// failed Detach, that is allowed only if the client's messages may have been delayed.
 func (c *client) mayLeave(lease int64) bool {
 	return keys.IsDetached(lease) && slices.ContainsFunc(c.users, func(u *user) bool {
 		return u.client == c && u.detaches && (u.detachFailed.IsZero() || c.isDelayed())

@@ -5,11 +5,11 @@ import (
 	"testing"
 )
 
-// Each of these cases has broken a guarantee with one choice. TestFound explores all such
-// histories.
+// found lists cases that once violated a guarantee with a single choice. TestFound guards against
+// regressions by exploring their one-choice histories. The bugs were:
 //
-//   - A client released a lock after a backup, and had nothing else to do. The restored lock stayed
-//     taken, because the client went on renewing its lease.
+//   - A client released a lock after a backup, and then went idle. After the restore, the lock
+//     stayed held because the client kept renewing its lease.
 //   - The same happened after a restore with a bumped revision, which only a sweep can detect.
 var found = []string{"Lock0 LockWait1 backup restore", "Read0 Read1 backup restore", "Lock0 Lock1 backup restore-bump"}
 

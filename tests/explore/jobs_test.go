@@ -8,11 +8,12 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// onceSuffix ends the key that stores the last finished time of a job.
+// onceSuffix is the suffix of the key that stores a job's last completed tick.
 const onceSuffix = "/.once"
 
-// checkJob checks that no run for this time has finished before a user runs the job. A restore may
-// have changed that meanwhile.
+// checkJob checks that the tick that a user is about to run is not already complete. It is skipped
+// after a restore or any other disturbance that is not harmless, because the stored tick may then
+// have changed since the client read it.
 func (u *user) checkJob(tick time.Time) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -22,7 +23,7 @@ func (u *user) checkJob(tick time.Time) {
 	}
 }
 
-// storesTick reports whether a request stores the last finished tick of the job.
+// storesTick reports whether a request stores the job's last completed tick.
 func storesTick(request any) bool {
 	txn, _ := request.(*pb.TxnRequest)
 	return slices.ContainsFunc(txn.GetSuccess(), func(op *pb.RequestOp) bool {
@@ -41,7 +42,7 @@ func (c *client) tickStored() {
 	}
 }
 
-// lastRun returns the last finished time of the job.
+// lastRun parses a job's last completed tick from its key.
 func lastRun(kv *mvccpb.KeyValue) time.Time {
 	last, err := time.Parse(time.RFC3339Nano, string(kv.Value))
 	if err != nil {

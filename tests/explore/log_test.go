@@ -6,11 +6,11 @@ import (
 	"time"
 )
 
-// A line of the log is formatted only if a history is printed.
+// A line is a log entry. It is formatted only if the history is printed.
 type line struct {
-	at     time.Duration // since the start
+	at     time.Duration // since the start of the history
 	format string
-	args   []any // that do not change any more
+	args   []any // must not be modified after the call to note
 }
 
 // note adds a line to the log.
@@ -20,7 +20,7 @@ func (h *history) note(format string, args ...any) {
 	h.log = append(h.log, line{time.Since(h.start), format, args})
 }
 
-// printed returns the log.
+// printed returns the formatted log.
 func (h *history) printed() string {
 	var all strings.Builder
 	for _, l := range h.log {

@@ -10,12 +10,15 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// mostIdle is how long a lock may be free while a caller waits for it.
+// maxIdle is how long a lock may be free while a caller is waiting for it.
 const maxIdle = 500 * time.Millisecond
 
-// checkTurn checks that a client does not get a lock before others that have waited in the queue
-// for a longer time. Only calls that do not wait may acquire a free lock before these. The caller
-// must hold mu, as for all functions of this file.
+// checkTurn checks that the put of kv does not give a client the lock ahead of another client that
+// has been queued for longer and still has a waiting caller. A try-lock may jump the queue if the
+// lock is free and its client has no queue entry. Queue entries, an operator's keys, and puts that
+// change neither the lease nor the value are not acquisitions, and are skipped.
+//
+// The caller must hold mu, as for every function in this file.
 func (h *history) checkTurn(kv *mvccpb.KeyValue) {
 	name, queued := keys.LockOf(string(kv.Key))
 	before, owner := h.keys[string(kv.Key)], h.owners[kv.Lease]
@@ -37,7 +40,8 @@ func (h *history) checkTurn(kv *mvccpb.KeyValue) {
 	}
 }
 
-// tries reports whether a call that does not wait has put a key.
+// tries reports whether kv may have been written by a call that bypasses the queue: it has the
+// value of a non-waiting call, or the case includes any call that polls.
 func (h *history) tries(kv *mvccpb.KeyValue) bool {
 	for _, u := range h.users {
 		if strings.HasSuffix(string(kv.Value), u.name) && !u.waits || u.polls {
@@ -47,7 +51,7 @@ func (h *history) tries(kv *mvccpb.KeyValue) bool {
 	return false
 }
 
-// waitsAt reports whether a user of a client waits for the lock, and has not given up.
+// waitsAt reports whether any of the client's users is waiting for the lock.
 func (h *history) waitsAt(client string) bool {
 	for _, u := range h.users {
 		if u.client.name == client && u.isWaiting() {
@@ -57,19 +61,22 @@ func (h *history) waitsAt(client string) bool {
 	return false
 }
 
+// isWaiting reports whether u is in a call that queues for the lock, and has not acquired it, given
+// up, or had its client closed.
 func (u *user) isWaiting() bool {
 	return u.waits && !u.polls && u.called > 0 && !u.succeeded && u.ended == 0 && u.gaveUp.IsZero() && !u.client.closes
 }
 
-// checkFree checks that no caller waits for a free lock for longer than mostIdle, unless the
-// network has had faults since.
+// checkFree checks that no caller waits for a free lock for longer than [maxIdle]. The time counts
+// only from the end of the last fault, and not while a message is delayed.
 func (h *history) checkFree() {
 	for key := range h.keys {
 		if _, queued := keys.LockOf(key); !queued && !strings.Contains(key, onceSuffix) {
 			h.used = time.Now()
 		}
 	}
-	if slices.ContainsFunc(h.holds, func(held *hold) bool { return held.Held() }) { // the client does not know of its loss yet
+	// A holder that has not noticed its loss yet still blocks the other callers in its client.
+	if slices.ContainsFunc(h.holds, func(held *hold) bool { return held.Held() }) {
 		h.used = time.Now()
 	}
 	if slices.ContainsFunc(h.events, func(e *event) bool { return e.message != nil && e.moved }) {
@@ -83,9 +90,13 @@ func (h *history) checkFree() {
 	}
 }
 
-// checkPlace checks that the goroutines of one client get the lock in the order of their calls.
+// checkPlace checks that callers in one client that make the same kind of waiting call get the lock
+// in FIFO order. Readers and polling calls are exempt.
 func (h *hold) checkPlace() {
-	if delayed || h.restores > 0 || len(h.taken) > 0 || h.unresponsive > 1 { // a writer that waited for readers may have lost the lock, and with it its turn
+	// A writer that loses the door while it waits for readers also loses its turn, so skip
+	// histories in which a key may have been lost. Injected delays can reorder the calls
+	// themselves.
+	if delayed || h.restores > 0 || len(h.taken) > 0 || h.unresponsive > 1 {
 		return
 	}
 	for _, u := range h.users {

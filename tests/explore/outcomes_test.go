@@ -33,8 +33,8 @@ func (u *user) mayReturn(ran bool, err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) && !ran && !u.waits
 }
 
-// foundForeignKey reports whether err rightly complains about the key that the disturbance "take"
-// has put. That key has no lease, so a semaphore attributes it to another program.
+// foundForeignKey reports whether err correctly complains about the key that the "take" disturbance
+// wrote. That key has no lease, so a semaphore attributes it to another program.
 func (u *user) foundForeignKey(err error) bool {
 	var foreign protocol.ForeignKeyError
 	return errors.As(err, &foreign) && slices.ContainsFunc(u.versions, func(v version) bool { return v.key == foreign.Key && v.owner == "" })
@@ -70,8 +70,11 @@ func (h *history) checkCalls() {
 	}
 }
 
-// checkOutcome checks that a call either acquired the lock or had a reason not to. It skips jobs
-// and partitions, whose replicas may stay on standby, and calls that a fault excuses.
+// checkOutcome checks that a waiting call acquired the lock, and that a non-waiting call either
+// acquired it or was blocked by a conflicting call. It skips:
+//   - Jobs and partitions, whose replicas may stay on standby.
+//   - Calls that were canceled, or whose client was closed or unreachable.
+//   - Non-waiting calls that any fault has affected, since even a brief delay can make them fail.
 func (u *user) checkOutcome() {
 	if u.ended == 0 || u.polls || u.mayFail() || !u.waits && u.isAffected() {
 		return

@@ -6,12 +6,12 @@ import (
 	"testing"
 )
 
-// figures summarize what a process has explored.
+// stats summarizes what a process has explored.
 type stats struct {
-	cases, of int // the number of cases, and how many were to be explored
+	cases, of int // the number of cases explored, and the number assigned
 	histories int
 	left      int // histories that were skipped because a case had more than -most
-	broken    int // cases that broke a guarantee
+	broken    int // cases that violated a guarantee
 
 	// Faults exempt calls and clients from some rules. These count the histories in which the rule
 	// still applied to at least one of them, so that a growing exemption shows up in the output.
@@ -51,7 +51,7 @@ func (f *stats) count(h *history) {
 
 var statsLine = regexp.MustCompile(`explored \d+ of .*`)
 
-// parseFigures finds the figures in the output of a process.
+// parseStats extracts the stats from a subprocess's output.
 func parseStats(t *testing.T, output string) (f stats) {
 	var percent int
 	_, err := fmt.Sscanf(statsLine.FindString(output), statsFormat, &f.cases, &f.of, &f.histories, &f.left,
