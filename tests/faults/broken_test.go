@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Two clients share a lock, and the rules find what is wrong with their histories. Times are in
-// seconds.
+// TestRules checks the rules themselves against handwritten histories of two clients that share a
+// lock. Times are in seconds.
 func TestRules(t *testing.T) {
 	at := func(seconds float64) instant { return instant(100*time.Second) + instant(seconds*float64(time.Second)) }
 	a, b := &process{number: 1, slot: 0}, &process{number: 2, slot: 1}

@@ -1,6 +1,7 @@
-// Package faults runs client processes against real etcd members, while a schedule from a seed
-// kills, stops and cuts off both. Then it checks what the clients were told. The simulation checks
-// more rules; the campaign shows what only processes, clocks and networks can.
+// Package faults runs client processes against a real etcd cluster, while killing, pausing and
+// partitioning both on a schedule derived from a seed. It then checks the results that the clients
+// recorded against etcd's history. tests/simulation checks more rules, but only this package
+// exercises real processes, clocks and networks.
 //
 //	go test -C tests ./faults -for 5m -seed 42
 package faults
@@ -28,7 +29,7 @@ var (
 const (
 	ttl       = 5 * time.Second
 	timeout   = 5 * time.Second
-	processes = 4 // clients at a time
+	processes = 4 // the number of concurrent clients
 )
 
 func TestMain(m *testing.M) {
@@ -40,30 +41,31 @@ func TestMain(m *testing.M) {
 	etcdtest.Main(m)
 }
 
-// A campaign is a cluster with its clients.
+// A campaign is one test run: an etcd cluster, its clients, and the faults injected so far. Each
+// client runs in a numbered slot, and a killed client is replaced in the same slot.
 type campaign struct {
 	t        *testing.T
 	cluster  *etcdtest.Cluster
 	etcd     *clientv3.Client
-	password string             // "" if etcd requires none
-	measure  bool               // the clients measure themselves
+	password string             // "" if authentication is disabled
+	measure  bool               // the clients report their resource usage
 	storm    instant            // when the faults end; 0 if there are none
-	networks []etcdtest.Network // of each slot for a client
-	clients  []*process         // in each slot now; used by the goroutine that strikes clients
+	networks []etcdtest.Network // each slot's network path to etcd
+	clients  []*process         // each slot's current client; owned by the client-fault goroutine
 
-	mu     sync.Mutex // guards all below
+	mu     sync.Mutex // guards the fields below
 	all    []*process
 	faults []fault
 }
 
-// A fault is a time in which etcd or a client could not work.
+// A fault is a period in which etcd or a client could not work normally.
 type fault struct {
 	what     string
-	slot     int // of the client, or everyone
+	slot     int // the affected client's slot, or everyone
 	from, to instant
 }
 
-// everyone is the slot of faults that strike all clients.
+// everyone is the slot of a fault that affects all clients.
 const everyone = -1
 
 func newCampaign(t *testing.T, measure bool) *campaign {
@@ -88,7 +90,7 @@ func newCampaign(t *testing.T, measure bool) *campaign {
 	return c
 }
 
-// connect returns a client with a new token of etcd.
+// connect returns an etcd client with a fresh auth token.
 func (c *campaign) connect() *clientv3.Client {
 	etcd, err := clientv3.New(clientv3.Config{
 		Endpoints: c.cluster.Endpoints(), Username: user, Password: c.password, Logger: c.etcd.GetLogger(),
@@ -115,21 +117,22 @@ func TestFaults(t *testing.T) {
 	c.check()
 }
 
-// A kind is a kind of faults. do returns when the fault is over.
+// A kind is a type of fault. do injects it, and returns when it is over. which is a random number
+// that selects the member or client.
 type kind struct {
 	what string
-	hurt func(which int) int // returns the slot whose client may lose locks, or none
+	hurt func(which int) int // returns the slot that may see errors and lose locks, or none
 	do   func(which int, length time.Duration) error
 }
 
-// none is the slot of faults that locks must survive.
+// none is the slot of a fault that must cause no errors and no lost locks.
 const none = -2
 
 func nobody(int) int      { return none }
 func everybody(int) int   { return everyone }
 func client(slot int) int { return slot }
 
-// strike lets faults happen, one at a time. Each kind comes once before any comes again.
+// strike injects faults one at a time until end. It uses every kind once before repeating any.
 func (c *campaign) strike(r *rand.Rand, kinds []kind, end time.Time) {
 	for {
 		for _, i := range r.Perm(len(kinds)) {
@@ -158,9 +161,9 @@ func (c *campaign) note(f fault) {
 	c.faults = append(c.faults, f)
 }
 
-// memberFaults are the faults of etcd. Locks survive what happens to one member. A frozen member is
-// back before the leases expire that it knows, because a leader that is frozen for longer may
-// revoke leases that are renewed.
+// memberFaults returns the faults that affect etcd members. Locks must survive any fault of a
+// single member. A paused member resumes before the leases that it knows about expire, because an
+// etcd leader that is paused for longer may revoke live leases.
 func (c *campaign) memberFaults() []kind {
 	type change = func(c *etcdtest.Cluster, members ...int) error
 	strikeOne := func(begin, end change) func(int, time.Duration) error {
@@ -186,7 +189,7 @@ func (c *campaign) memberFaults() []kind {
 			return c.cluster.Start(members...)
 		}},
 	}
-	if c.password == "" { // the program that runs the members has none
+	if c.password == "" { // Wipe is run by the cluster helper, which does not have the password
 		kinds = append(kinds, kind{"member replaced by an empty one", nobody, strikeOne((*etcdtest.Cluster).Kill, func(c *etcdtest.Cluster, members ...int) error {
 			return c.Wipe(members[0])
 		})})
@@ -194,7 +197,7 @@ func (c *campaign) memberFaults() []kind {
 	return kinds
 }
 
-// clientFaults are the faults of one client and of its connections.
+// clientFaults returns the faults that affect one client or its connections.
 func (c *campaign) clientFaults() []kind {
 	network := func(change func(n etcdtest.Network, which int), longer time.Duration) func(int, time.Duration) error {
 		return func(which int, length time.Duration) error {
@@ -205,7 +208,7 @@ func (c *campaign) clientFaults() []kind {
 			return nil
 		}
 	}
-	// A client whose function of Share ends the process is dead like one that was killed.
+	// bug makes a client's Share callback panic or exit, which the rules treat like a kill.
 	bug := func(line string) func(int, time.Duration) error {
 		return func(which int, _ time.Duration) error {
 			slot := which % processes
@@ -216,7 +219,9 @@ func (c *campaign) clientFaults() []kind {
 			}
 			select {
 			case <-p.gone:
-			case <-time.After(timeout): // it has no work, because panics have taken all partitions for minutes
+			case <-time.After(timeout):
+				// No callback is running, because earlier panics have locked all the partitions for
+				// minutes.
 				p.kill()
 			}
 			c.clients[slot] = c.spawn(slot)
@@ -248,11 +253,11 @@ func (c *campaign) clientFaults() []kind {
 	}
 }
 
-// finish ends the work of all clients, and then the clients. Each time it checks that nothing is
-// left in etcd.
+// finish tells the clients to stop working, and checks that they leave no keys, no watches and at
+// most one lease each. It then lets them exit, and checks that no leases remain.
 func (c *campaign) finish() {
 	for _, p := range c.clients {
-		p.in.Write([]byte("finish\n")) // a client that has died is reported by its exit status
+		p.in.Write([]byte("finish\n")) // if the client has died, its exit status is reported below
 	}
 	for _, p := range c.clients {
 		etcdtest.ReceiveWithin(c.t, p.idle, 3*ttl+timeout)

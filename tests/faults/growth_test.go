@@ -9,19 +9,19 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The figures of a client that must not grow.
+// The client metrics that must not grow.
 const (
 	heap       = "KiB of heap"
 	goroutines = "goroutines"
 	files      = "open files"
 )
 
-// slack is how much a figure may grow beside a tenth. All of them go up and down with what the
-// client does at the moment.
+// slack is how much each metric may grow in addition to 10%, because all of them fluctuate with
+// what the client is doing.
 var slack = map[string]int{heap: 1 << 10, goroutines: 16, files: 12}
 
-// Without faults no call fails, no lock is lost, and the clients do not need more and more. An hour
-// shows what leaks slowly. What they leave in etcd is counted when they are idle.
+// Without faults, no call may fail, no lock may be lost, and the clients' resource usage must not
+// grow. Run with -for 1h to find slow leaks. Leaks in etcd are checked once the clients are idle.
 func TestGrowth(t *testing.T) {
 	c := newCampaign(t, true)
 	time.Sleep(*length)
@@ -42,8 +42,8 @@ func TestGrowth(t *testing.T) {
 	}
 }
 
-// grown compares the first third of the samples with the last one. It leaves out the first two,
-// which see the start.
+// grown describes each metric whose median grew too much between the first and last third of the
+// samples. It skips the first two samples, which are taken during startup.
 func grown(samples []map[string]int) (all []string) {
 	steady := samples[2:]
 	third := len(steady) / 3

@@ -16,25 +16,25 @@ import (
 )
 
 const (
-	late  = 500 * time.Millisecond // after its limit a call returns within this time
-	woken = 3 * time.Second        // a client that waits for a free lock has it within this time
+	late  = 500 * time.Millisecond // how long after its deadline a call may return
+	woken = 3 * time.Second        // how long a client may wait for a free lock
 )
 
-// A change is a change of a lock's key in etcd.
+// A change is a put or deletion of a lock's key in etcd.
 type change struct {
 	token int64
 	value string // "" if the key was deleted
 }
 
-// A history is what the clients were told, and what really happened.
+// A history combines what the clients recorded with what happened in etcd.
 type history struct {
 	records []record
-	changes map[string][]change // by name, in order
+	changes map[string][]change // by lock name, in revision order
 	faults  []fault
-	broken  []string // the guarantees that were broken
+	broken  []string // the violated guarantees
 }
 
-// check tests the guarantees.
+// check verifies the campaign's history, and fails the test for each violated guarantee.
 func (c *campaign) check() {
 	h := &history{changes: c.changes(), faults: c.faults}
 	for _, p := range c.all {
@@ -55,7 +55,7 @@ func (c *campaign) check() {
 	}
 }
 
-// changes reads the history of all locks from etcd, which has kept all revisions.
+// changes reads the full history of every lock from etcd, which is never compacted in this test.
 func (c *campaign) changes() (changes map[string][]change) {
 	last, err := c.etcd.Put(c.t.Context(), prefix+"end", "end")
 	require.NoError(c.t, err)
@@ -63,7 +63,8 @@ func (c *campaign) changes() (changes map[string][]change) {
 		changes = map[string][]change{}
 		ctx, cancel := context.WithCancel(c.t.Context())
 		defer cancel()
-		for resp := range c.connect().Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(1)) { // a member may not know an old token
+		// Log in again, because a member may not recognize an old auth token.
+		for resp := range c.connect().Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(1)) {
 			for _, e := range resp.Events {
 				if e.Kv.ModRevision == last.Header.Revision {
 					return true
@@ -107,9 +108,10 @@ func (h *history) fail(format string, args ...any) {
 
 const (
 	kill  = "client killed"
-	stall = "did not run" // the process
+	stall = "did not run" // a process pause that the client itself recorded
 )
 
+// addStalls adds the pauses that the clients recorded to the faults.
 func (h *history) addStalls() {
 	for _, r := range h.records {
 		if r.Kind == stalled {
@@ -118,8 +120,9 @@ func (h *history) addStalls() {
 	}
 }
 
-// hurt reports whether a fault may have had an effect between from and to on the client in that
-// slot. everyone means any client.
+// hurt reports whether a fault may have affected the client in this slot between from and to. The
+// slot everyone matches any client. A fault's effects last for one TTL after it ends, and a process
+// pause counts only if it is longer than a fifth of the TTL.
 func (h *history) hurt(slot int, from, to instant) bool {
 	return slices.ContainsFunc(h.faults, func(f fault) bool {
 		serious := f.what != stall || f.to.sub(f.from) > ttl/5
@@ -127,8 +130,9 @@ func (h *history) hurt(slot int, from, to instant) bool {
 	})
 }
 
-// checkCall checks that a call returns in time. It fails, and a lock is lost, only if more has
-// happened than the failure of one member.
+// checkCall checks that a call returned by its deadline, unless its process was paused at the time.
+// It also checks that any error or lost lock is explained by a recorded fault. The failure of a
+// single etcd member is never recorded, so it excuses nothing.
 func (h *history) checkCall(r record) {
 	ran := !slices.ContainsFunc(h.faults, func(f fault) bool {
 		return f.what == stall && f.slot == r.by.slot && f.from < r.To && f.to.add(late) > r.Limit
@@ -141,8 +145,8 @@ func (h *history) checkCall(r record) {
 	}
 }
 
-// A hold is one version of a lock's key in etcd. It began between two times, and ended between two
-// times.
+// A hold is one version of a lock's key in etcd. began and over each give the earliest and latest
+// possible time at which it began and ended.
 type hold struct {
 	change
 	began, over [2]instant
@@ -151,8 +155,9 @@ type hold struct {
 
 const never = instant(math.MaxInt64)
 
-// holds returns the holds of a lock in their order. The records say when they began and ended. Etcd
-// may have holds without a record: the client was killed, or got no answer.
+// holds returns a lock's holds in order, with the time bounds that the records imply. It checks
+// that etcd stored every token and value that a client acquired. A hold may have no record, if its
+// client was killed or never got the response.
 func (h *history) holds(name string, records []record) (holds []hold) {
 	for _, c := range h.changes[name] {
 		if c.value != "" {
@@ -186,9 +191,9 @@ func (h *history) holds(name string, records []record) (holds []hold) {
 	return holds
 }
 
-// heldUntil returns until when a process has certainly held a lock of which it has recorded no end.
-// The process had the lock at the moment from. If it was killed, it would have recorded an earlier
-// end, unless another fault has delayed that.
+// heldUntil returns the time until which p certainly held a lock that it had at the time from, and
+// for which it recorded no end. A killed process held the lock until just before the kill, or it
+// would have recorded the end. That does not follow if another fault may have delayed the record.
 func (h *history) heldUntil(p *process, from instant) instant {
 	delayed := func(f fault) bool {
 		return f.what != kill && (f.slot == p.slot || f.slot == everyone) && f.from < p.killed && f.to.add(late) > p.killed
@@ -199,7 +204,8 @@ func (h *history) heldUntil(p *process, from instant) instant {
 	return max(from, p.killed.add(-warning/2))
 }
 
-// checkWaits checks that no client waits for a lock that is free.
+// checkWaits checks that no client waited for a free lock for longer than [woken]. A recent fault
+// of any client excuses the wait, because that client may have been ahead in the queue.
 func (h *history) checkWaits(name string, records []record, holds []hold) {
 	for i := range holds[:max(0, len(holds)-1)] {
 		from, to := holds[i].over[1], holds[i+1].began[1]
@@ -215,17 +221,17 @@ func (h *history) checkWaits(name string, records []record, holds []hold) {
 	}
 }
 
-// A step is what an operation does in the model. The state of a lock is the number of holds that
-// have begun and ended.
+// A step is an operation's input to the Porcupine model. The model's state counts how many times a
+// hold has begun or ended, so it is odd while the lock is held.
 type step struct {
 	kind   string
-	number int    // of begins and ends: the state before it
-	value  string // of read
+	number int    // for begins and ended, the state that must precede the step
+	value  string // for read, the value that was returned
 }
 
 const begins = "begins"
 
-// modelOf returns the model of a lock whose holds come in this order.
+// modelOf returns the sequential model of a lock that has these holds, in this order.
 func modelOf(holds []hold) porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return 0 },
@@ -246,7 +252,7 @@ func modelOf(holds []hold) porcupine.Model {
 	}
 }
 
-// operations returns the operations on a lock.
+// operations converts a lock's holds, reads and rejections to Porcupine operations.
 func operations(records []record, holds []hold) (all []porcupine.Operation) {
 	add := func(client int, s step, from, to instant) {
 		all = append(all, porcupine.Operation{ClientId: client, Input: s, Call: int64(from), Return: int64(max(from, to))})
@@ -263,7 +269,7 @@ func operations(records []record, holds []hold) (all []porcupine.Operation) {
 	return all
 }
 
-// describe returns all that is known of a lock.
+// describe formats a lock's holds and records for a failure message.
 func describe(records []record, holds []hold) string {
 	var text strings.Builder
 	for _, at := range holds {

@@ -18,16 +18,16 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// All clients share partitions, and read and write under a readers/writer lock.
+// Besides plain locks, all clients share a set of partitions and one read-write lock.
 const (
 	shared     = prefix + "shared"
 	partitions = 24
 	rwName     = prefix + "rw"
-	rwWorkers  = 2 // of each client
+	rwWorkers  = 2 // per client
 )
 
-// share works on partitions until the work ends. While there are faults, the clients know different
-// numbers, as during a deploy.
+// share works on partitions until the worker is stopped. While faults are being injected, the
+// clients disagree about the partition count, as they would during a rolling deploy.
 func (w *worker) share() {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -43,8 +43,8 @@ func (w *worker) share() {
 	w.shareOf(ctx, partitions)
 }
 
-// shareOf works on partitions until ctx ends. While there are faults, the work also fails, or
-// releases its partition.
+// shareOf calls Share with the partition count known, until the context is done. While faults are
+// being injected, the callback sometimes fails or releases its partition.
 func (w *worker) shareOf(ctx context.Context, known int) {
 	err := w.Share(ctx, shared, fmt.Sprint(w.config.Number), known, func(ctx context.Context, partition int, token int64) error {
 		r := rand.New(rand.NewPCG(w.Seed, uint64(token)))
@@ -63,7 +63,7 @@ func (w *worker) shareOf(ctx context.Context, known int) {
 		hold := locker.ReportFromContext(ctx, shared)
 		w.stay(fmt.Sprint(shared, " ", partition), writing, hold, work.Done())
 		switch err := context.Cause(work); {
-		case ctx.Err() != nil, err == nil: // the hold has ended, and ctx is about to end
+		case ctx.Err() != nil, err == nil: // no longer held, so ctx is or will soon be done
 			return nil
 		case err != errWork && err.Error() == exits:
 			os.Exit(1)
@@ -81,13 +81,13 @@ func (w *worker) shareOf(ctx context.Context, known int) {
 
 var errWork = errors.New("the work has failed")
 
-// The lines that end a client in the middle of its work on a partition.
+// The commands that make a client exit or panic inside its Share callback.
 const (
 	exits  = "an exit that the test wants\n"
 	panics = "a panic that the test wants\n"
 )
 
-// readAndWrite holds the readers/writer lock again and again.
+// readAndWrite repeatedly acquires the read-write lock, as a writer one time in four.
 func (w *worker) readAndWrite() {
 	for {
 		select {
@@ -106,16 +106,17 @@ func (w *worker) readAndWrite() {
 			over, end := context.WithTimeout(context.Background(), upTo(w.rand, 100*time.Millisecond))
 			w.stay(rwName, kind, r, over.Done())
 			end()
-			r.Unlock() // the rules for locks check the results of Unlock
+			r.Unlock() // the plain-lock workers already check Unlock's result
 		}
 	}
 }
 
-// stay works under a lock until end, or until the lock is lost, and records how long that was.
+// stay simulates a critical section that lasts until end is closed or the lock is lost, and records
+// when it began and ended.
 func (w *worker) stay(name, kind string, r locker.Report, end <-chan struct{}) {
 	entry := record{Kind: entered, Name: name, Value: kind, Token: r.Token}
 	entry.From, entry.To = now(), now()
-	if !r.Held() { // the process may have been stopped since the call returned
+	if !r.Held() { // the process may have been paused since the call returned
 		return
 	}
 	w.out.print(entry)
@@ -135,13 +136,15 @@ func (w *worker) stay(name, kind string, r locker.Report, end <-chan struct{}) {
 	}
 }
 
-// A stay is a time in which a client certainly held a lock.
+// A stay is a critical section: a period in which a client certainly held a lock.
 type stay struct {
-	record // entered
+	record // the entered record
 	until  instant
 }
 
-// checkStays checks that a writer is alone, and that the tokens of the writers grow.
+// checkStays checks that a writer's stay overlaps no other stay, and that consecutive writers have
+// increasing tokens. The holder of a partition counts as a writer. Stays within one acquisition may
+// have the same token.
 func (h *history) checkStays(name string, records []record) {
 	type hold struct {
 		by    *process
@@ -170,7 +173,7 @@ func (h *history) checkStays(name string, records []record) {
 			if next.To > s.until {
 				break
 			}
-			sameHold := next.by == s.by && next.Token == s.Token // the function of Share was called again
+			sameHold := next.by == s.by && next.Token == s.Token // Share ran the callback again
 			if !sameHold && (s.Value == writing || next.Value == writing) {
 				h.fail("%s: client %d is %s with token %d, and client %d is %s with token %d", name, s.by.number, s.Value, s.Token, next.by.number, next.Value, next.Token)
 			}
@@ -181,7 +184,7 @@ func (h *history) checkStays(name string, records []record) {
 	}
 }
 
-// unseal revokes the leases that keep partitions taken for minutes after a panic.
+// unseal revokes the long leases that keep partitions locked for minutes after a panic.
 func (c *campaign) unseal() {
 	granted, err := c.etcd.Leases(c.t.Context())
 	require.NoError(c.t, err)
@@ -196,7 +199,8 @@ func (c *campaign) unseal() {
 	}
 }
 
-// checkShares checks that the clients soon work on all partitions, and have even shares.
+// checkShares checks that, within four TTLs, every partition is held and all clients hold the same
+// number.
 func (c *campaign) checkShares() {
 	etcdtest.EventuallyWithin(c.t, 4*ttl, "all clients have even shares", func() bool {
 		slots, err := c.etcd.Get(c.t.Context(), keys.Slots(keys.SlotQueue(shared)), clientv3.WithPrefix())
