@@ -55,11 +55,11 @@ func TestConnection_Order(t *testing.T) {
 }
 
 // A password in the file is for those who may read it.
-func TestReadConfig_Rights(t *testing.T) {
+func TestReadConfig_Permissions(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "locker.conf")
 	t.Setenv(configVariable, path)
 	_, err := readConfig()
-	require.ErrorContains(t, err, path, "a file that was named must exist")
+	require.ErrorContains(t, err, path, "a file named by LOCKER_CONFIG must exist")
 	for text, secret := range map[string]bool{"ETCDCTL_USER=u": false, "ETCDCTL_USER=u:p": true, "ETCDCTL_PASSWORD=p": true} {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 		require.NoError(t, os.Chmod(path, 0o644))

@@ -16,19 +16,19 @@ import (
 // Without endpoints the command tries the default address. If etcd does not answer there, the error
 // says how to start one.
 func TestExplain_NoEndpoints(t *testing.T) {
-	silence := fmt.Errorf("connect: %w", context.DeadlineExceeded)
-	err := new(Settings).Explain(silence)
+	timeout := fmt.Errorf("connect: %w", context.DeadlineExceeded)
+	err := new(Settings).Explain(timeout)
 	require.Equal(t, exit.Unreachable, exit.StatusOf(err))
 	require.ErrorContains(t, err, defaultEndpoints)
 	require.ErrorContains(t, err, "go run -C tests")
 
-	err = (&Settings{endpoints: "etcd.invalid:2379"}).Explain(silence)
+	err = (&Settings{endpoints: "etcd.invalid:2379"}).Explain(timeout)
 	require.Equal(t, exit.Unreachable, exit.StatusOf(err))
 	require.ErrorContains(t, err, "is not responding at etcd.invalid:2379")
 	require.ErrorContains(t, err, "that the cluster has quorum")
 	require.NotContains(t, err.Error(), "go run -C tests")
 
-	refused := etcd.After(locker.ErrNoAnswer, errors.New("certificate required"))
-	err = (&Settings{endpoints: "a:1,b:2"}).Explain(fmt.Errorf("wait for lock: %w", refused))
+	rejected := etcd.After(locker.ErrNoAnswer, errors.New("certificate required"))
+	err = (&Settings{endpoints: "a:1,b:2"}).Explain(fmt.Errorf("wait for lock: %w", rejected))
 	require.EqualError(t, err, "etcd is not responding at a:1,b:2: certificate required")
 }

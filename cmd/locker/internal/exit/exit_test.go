@@ -10,10 +10,10 @@ import (
 )
 
 // If etcd refuses a user, the error says what is missing.
-func TestReport_Refused(t *testing.T) {
-	for advice, refusal := range map[string]error{"ETCDCTL_USER": rpctypes.ErrUserEmpty, "operations.md#authentication-and-rbac": rpctypes.ErrPermissionDenied} {
+func TestReport_Rejected(t *testing.T) {
+	for advice, rejection := range map[string]error{"ETCDCTL_USER": rpctypes.ErrUserEmpty, "operations.md#authentication-and-rbac": rpctypes.ErrPermissionDenied} {
 		var printed strings.Builder
-		require.Equal(t, NoPermission, Report(fmt.Errorf("lock a: %w", refusal), &printed))
+		require.Equal(t, NoPermission, Report(fmt.Errorf("lock a: %w", rejection), &printed))
 		require.Contains(t, printed.String(), advice)
 	}
 }

@@ -41,13 +41,13 @@ func startChild(argv []string) (*child, error) {
 	// reads there: see resume.
 	front := terminal.ForegroundOf(0) == group && terminal.ForegroundOf(1) == group
 	attr := &syscall.SysProcAttr{Setpgid: true, Foreground: front}
-	proc.AtEndOfParent(attr, unix.SIGKILL)
+	proc.SetParentDeathSignal(attr, unix.SIGKILL)
 	c := &child{run: group, running: true, settings: terminal.SettingsUnder(group)}
 	start := func(path string, argv []string) (err error) { // reap does what os/exec cannot: it also sees stops
 		c.group, err = syscall.ForkExec(path, argv, &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
 		return err
 	}
-	if slices.ContainsFunc(ownNumbers, func(name string) bool { return os.Getenv(name) == run }) {
+	if slices.ContainsFunc(pidVariables, func(name string) bool { return os.Getenv(name) == run }) {
 		program, err := proc.Self()
 		if err != nil {
 			return nil, err
@@ -102,9 +102,9 @@ func (c *child) signalAll(s syscall.Signal) {
 	}
 }
 
-// endLeftBehind sends SIGTERM to what the command has left behind, and names it: the script should
+// terminateLeftBehind sends SIGTERM to what the command has left behind, and names it: the script should
 // wait for a job, and a daemon may be a server that was meant to go on.
-func (c *child) endLeftBehind(jobs bool) {
+func (c *child) terminateLeftBehind(jobs bool) {
 	advice := "use -leave-running to keep them"
 	if jobs {
 		advice = "end the script with `wait` to let them finish, or " + advice

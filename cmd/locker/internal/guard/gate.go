@@ -11,9 +11,9 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
 )
 
-// ownNumbers are the variables in which systemd gives a service its process number. A process
+// pidVariables are the variables in which systemd gives a service its process number. A process
 // ignores them if they have another number.
-var ownNumbers = []string{"WATCHDOG_PID", "LISTEN_PID", "SYSTEMD_EXEC_PID"}
+var pidVariables = []string{"WATCHDOG_PID", "LISTEN_PID", "SYSTEMD_EXEC_PID"}
 
 // Gate is a process that the guard starts in place of the command of a service, because only the
 // process that becomes the command knows its number. Its arguments are the process number of
@@ -25,7 +25,7 @@ func Gate(args []string) error {
 	if os.Getenv("LISTEN_PID") == args[0] {
 		os.Unsetenv("LISTEN_PIDFDID") // systemd 258 also identifies the process by its pidfd; without the variable the number is enough
 	}
-	for _, name := range ownNumbers {
+	for _, name := range pidVariables {
 		if os.Getenv(name) == args[0] {
 			os.Setenv(name, strconv.Itoa(os.Getpid()))
 		}

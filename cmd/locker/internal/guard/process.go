@@ -23,7 +23,7 @@ import (
 type Process struct {
 	cmd      *exec.Cmd
 	orders   *os.File      // a socket: see Main
-	Ended    chan struct{} // closed when the guard has ended
+	Exited   chan struct{} // closed when the guard has ended
 	Deadline time.Duration // that the guard has; 0 if the command was not allowed to begin
 	spared   []int         // children that this process has inherited, as after exec in a script
 	settings *unix.Termios // of the terminal before the command began; nil if it was in the background
@@ -33,7 +33,7 @@ type Process struct {
 // is not among the arguments of the guard. So `pkill -9 -f`, with the name of the command, spares
 // the guard, which then ends what is left.
 func Start(argv, environment []string, leave bool) (*Process, error) {
-	g := &Process{Ended: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
+	g := &Process{Exited: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
 	if _, err := unix.Wait4(-1, nil, unix.WNOHANG, nil); err == nil {
 		g.spared = proc.Family(0, nil)
 	}
@@ -52,8 +52,8 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 		g.cmd = exec.Command(program, proc.GuardArg, strconv.Itoa(sockets[1]))
 		g.cmd.Args[0], g.cmd.Env = os.Args[0], environment
 		g.cmd.Stdin, g.cmd.Stdout, g.cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-		g.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} // out of reach of signals to the group of `locker run`
-		proc.AtEndOfParent(g.cmd.SysProcAttr, unix.SIGCONT)     // the guard may be stopped then
+		g.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}    // out of reach of signals to the group of `locker run`
+		proc.SetParentDeathSignal(g.cmd.SysProcAttr, unix.SIGCONT) // the guard may be stopped then
 		err = g.cmd.Start()
 	}
 	if err != nil {
@@ -62,7 +62,7 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 	}
 	signal.Ignore(unix.SIGTTOU) // stops processes in the background that write to the terminal
 	go func() {
-		defer close(g.Ended)
+		defer close(g.Exited)
 		g.cmd.Wait()
 	}()
 	lines := fmt.Appendln(nil, leave, len(argv))
@@ -83,12 +83,12 @@ func (g *Process) Extend(deadline time.Duration) {
 func (g *Process) Pass(s syscall.Signal) { g.send(order{deadline: g.Deadline, signal: s}) }
 
 // End sends SIGTERM to the command and all its descendants.
-func (g *Process) End() { g.send(order{deadline: g.Deadline, end: 1}) }
+func (g *Process) Terminate() { g.send(order{deadline: g.Deadline, terminate: 1}) }
 
 // send writes an order. It does not wait, and ignores errors: a guard that reads no orders kills
 // the command at the last deadline that it knows.
 func (g *Process) send(o order) {
-	unix.SendmsgN(int(g.orders.Fd()), fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.end), nil, nil, unix.MSG_DONTWAIT)
+	unix.SendmsgN(int(g.orders.Fd()), fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.terminate), nil, nil, unix.MSG_DONTWAIT)
 	g.cmd.Process.Signal(unix.SIGCONT) // the guard may be stopped
 }
 
@@ -98,7 +98,7 @@ func (g *Process) Result() error {
 	case code < 0:
 		return exit.Failure{Status: exit.Other, Text: "the command was killed because its guard process died: " + g.cmd.ProcessState.String()}
 	case code > 0:
-		if _, s := g.answers(); s != 0 {
+		if _, s := g.responses(); s != 0 {
 			return exit.BySignal(s)
 		}
 		return exit.Failure{Status: code}
@@ -108,7 +108,7 @@ func (g *Process) Result() error {
 
 // answers returns what the guard has written: the process group of the command, and the signal that
 // has ended the command, or 0.
-func (g *Process) answers() (group int, s syscall.Signal) {
+func (g *Process) responses() (group int, s syscall.Signal) {
 	text := make([]byte, 40)
 	n, _, _ := unix.Recvfrom(int(g.orders.Fd()), text, unix.MSG_DONTWAIT)
 	fmt.Sscan(string(text[:max(n, 0)]), &group, (*int)(&s))
@@ -117,16 +117,16 @@ func (g *Process) answers() (group int, s syscall.Signal) {
 
 // dying is how long `locker run` waits for the end of processes that it has killed, if the locks
 // are lost anyway.
-const dying = 5 * time.Second
+const killTimeout = 5 * time.Second
 
 // Stop kills what is left of the command.
 func (g *Process) Stop() {
 	g.send(order{}) // a deadline that is over
 	select {
-	case <-g.Ended:
-	case <-time.After(dying):
+	case <-g.Exited:
+	case <-time.After(killTimeout):
 		g.cmd.Process.Kill()
-		<-g.Ended
+		<-g.Exited
 	}
 	if g.cmd.ProcessState.ExitCode() < 0 {
 		g.killAll()
@@ -136,9 +136,9 @@ func (g *Process) Stop() {
 
 // killAll does the work of a guard that was killed.
 func (g *Process) killAll() {
-	group, _ := g.answers()
+	group, _ := g.responses()
 	defer terminal.TakeBack(group, unix.Getpgrp(), g.settings)
-	for end := time.Now().Add(dying); time.Now().Before(end); time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(killTimeout); time.Now().Before(end); time.Sleep(time.Millisecond) {
 		left := proc.Family(group, g.spared)
 		if len(left) == 0 {
 			return

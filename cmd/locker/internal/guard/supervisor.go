@@ -16,14 +16,14 @@ import (
 const (
 	// finishing is how long the processes that work for a command may go on after its end, such as
 	// a compressor that reads the end of its input.
-	finishing = time.Minute
+	finishTimeout = time.Minute
 
 	// lingering is how long the processes that a command has left behind may take to end by
 	// themselves when none of them works for it any more.
-	lingering = 500 * time.Millisecond
+	lingerTimeout = 500 * time.Millisecond
 
-	// leftBehind is how long these processes have between SIGTERM and SIGKILL.
-	leftBehind = time.Second
+	// killDelay is how long these processes have between SIGTERM and SIGKILL.
+	killDelay = time.Second
 )
 
 // A supervisor follows the orders of `locker run` until the command and its descendants have
@@ -34,12 +34,12 @@ type supervisor struct {
 	leave  bool // don't wait for or kill the processes that the command leaves behind
 
 	// What `locker run` has ordered, or failed to:
-	deadline time.Duration
-	stop     bool // kill everything, because it said so or has exited
-	alone    bool // it exited without saying so, so it was killed
-	late     bool // the deadline passed without an order
-	ending   bool // the command got SIGTERM, because the locks are about to be lost
-	hurry    bool // a signal asked the command to exit
+	deadline    time.Duration
+	stop        bool // kill everything, because it said so or has exited
+	alone       bool // it exited without saying so, so it was killed
+	late        bool // the deadline passed without an order
+	terminating bool // the command got SIGTERM, because the locks are about to be lost
+	hurry       bool // a signal asked the command to exit
 
 	// The stages of the processes that the command leaves behind:
 	exited time.Duration // when the command exited; 0 while it runs
@@ -60,7 +60,7 @@ func (s *supervisor) run() error {
 		if !s.child.running && s.exited == 0 {
 			s.exited = now
 			s.child.leaveTerminal() // so that Ctrl-C reaches a script that continues
-			if s.leave && !s.stop && !s.ending {
+			if s.leave && !s.stop && !s.terminating {
 				return s.child.result
 			}
 		}
@@ -86,8 +86,8 @@ func (s *supervisor) readOrders(now time.Duration) {
 		if o.signal != 0 {
 			s.pass(o.signal, now)
 		}
-		if o.end == 1 {
-			s.ending = true
+		if o.terminate == 1 {
+			s.terminating = true
 			s.child.signalAll(unix.SIGTERM)
 		}
 	}
@@ -102,7 +102,7 @@ func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	case s.child.running:
 		s.hurry = true
 	case s.idle == 0:
-		s.idle = now - lingering
+		s.idle = now - lingerTimeout
 		s.child.result = cmp.Or(s.child.result, error(exit.BySignal(signal)))
 	}
 }
@@ -113,24 +113,24 @@ func (s *supervisor) windDown(now time.Duration) {
 	if s.child.running {
 		return
 	}
-	if s.idle == 0 && (s.hurry || exit.StatusOf(s.child.result) > exit.Signal || now >= s.exited+finishing || !proc.AtWork(s.child.group)) {
+	if s.idle == 0 && (s.hurry || exit.StatusOf(s.child.result) > exit.Signal || now >= s.exited+finishTimeout || !proc.AtWork(s.child.group)) {
 		s.idle = now
 	}
-	if s.idle != 0 && !s.named && now >= s.idle+lingering {
+	if s.idle != 0 && !s.named && now >= s.idle+lingerTimeout {
 		s.named = true
-		s.child.endLeftBehind(s.idle >= s.exited+finishing)
+		s.child.terminateLeftBehind(s.idle >= s.exited+finishTimeout)
 	}
 }
 
 // mustKill reports whether it is time for SIGKILL.
 func (s *supervisor) mustKill(now time.Duration) bool {
-	return s.stop || s.late || s.idle != 0 && now >= s.idle+lingering+leftBehind
+	return s.stop || s.late || s.idle != 0 && now >= s.idle+lingerTimeout+killDelay
 }
 
 // result returns the outcome once all processes have exited.
 func (s *supervisor) result() error {
 	switch {
-	case s.late && !s.ending: // when ending, `locker run` reports the reason itself
+	case s.late && !s.terminating: // when ending, `locker run` reports the reason itself
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` did not confirm in time that it still held the locks"}
 	case s.alone:
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` died"}

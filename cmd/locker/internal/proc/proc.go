@@ -17,7 +17,7 @@ import (
 // processes of the container.
 func Name(pid int) string {
 	host, _ := os.Hostname()
-	if namespace := foreignNumbers(); namespace != "" {
+	if namespace := foreignPIDNamespace(); namespace != "" {
 		host += "/" + namespace
 	}
 	return fmt.Sprintf("%s:%d", host, pid)
@@ -29,9 +29,9 @@ const (
 	hostName = "uts:[4026531838]"
 )
 
-// foreignNumbers returns the namespace of the process numbers if it is not the one of the host, and
+// foreignPIDNamespace returns the namespace of the process numbers if it is not the one of the host, and
 // the name of the host is. Docker copies that name if the container has the network of the host.
-func foreignNumbers() string {
+func foreignPIDNamespace() string {
 	pids, err := os.Readlink("/proc/self/ns/pid")
 	if err != nil || pids == hostPIDs {
 		return ""

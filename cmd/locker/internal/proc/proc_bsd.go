@@ -14,8 +14,8 @@ const guardClock = unix.CLOCK_MONOTONIC
 
 func Self() (string, error) { return os.Executable() }
 
-// AtEndOfParent does nothing. The guard notices the end of `locker run` by itself.
-func AtEndOfParent(*syscall.SysProcAttr, syscall.Signal) {}
+// SetParentDeathSignal does nothing. The guard notices the end of `locker run` by itself.
+func SetParentDeathSignal(*syscall.SysProcAttr, syscall.Signal) {}
 
 func AdoptOrphans() error { return nil }
 

@@ -27,9 +27,9 @@ func Self() (string, error) {
 	return link, nil
 }
 
-// AtEndOfParent makes the kernel send a signal to a process when the thread that has started it
+// SetParentDeathSignal makes the kernel send a signal to a process when the thread that has started it
 // ends.
-func AtEndOfParent(attr *syscall.SysProcAttr, signal syscall.Signal) { attr.Pdeathsig = signal }
+func SetParentDeathSignal(attr *syscall.SysProcAttr, signal syscall.Signal) { attr.Pdeathsig = signal }
 
 // AdoptOrphans makes this process the parent of all descendants whose parents end.
 func AdoptOrphans() error { return unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) }
@@ -38,7 +38,7 @@ func AdoptOrphans() error { return unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0,
 // the children in spared, and their descendants. Without /proc it returns the process group of the
 // command.
 func Family(group int, spared []int) (pids []int) {
-	root, level, _ := numbers("self")
+	root, level, _ := pidsOf("self")
 	if root == 0 {
 		return Group(group)
 	}
@@ -49,7 +49,7 @@ func Family(group int, spared []int) (pids []int) {
 		if _, err := strconv.Atoi(entry.Name()); err != nil {
 			continue
 		}
-		pid, all, parent := numbers(entry.Name())
+		pid, all, parent := pidsOf(entry.Name())
 		if len(all) >= len(level) {
 			children[parent] = append(children[parent], pid)
 			local[pid] = all[len(level)-1]
@@ -99,7 +99,7 @@ func Emptied() string {
 	process := "self"
 	for range 10 { // commands in the pipeline
 		output, _ := os.Readlink("/proc/" + process + "/fd/1")
-		_, _, parent := numbers(process)
+		_, _, parent := pidsOf(process)
 		if outer, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/1", parent)); outer == output {
 			return ""
 		}
@@ -141,14 +141,14 @@ func AncestorsEnv(name string) (entries []string) {
 				entries = append(entries, strings.Fields(list)...)
 			}
 		}
-		_, _, pid = numbers(strconv.Itoa(pid))
+		_, _, pid = pidsOf(strconv.Itoa(pid))
 	}
 	return entries
 }
 
 // numbers returns the number of a process and of its parent in the pid namespace of /proc. all has
 // its numbers in that namespace and those below it.
-func numbers(process string) (pid int, all []int, parent int) {
+func pidsOf(process string) (pid int, all []int, parent int) {
 	status, _ := os.ReadFile("/proc/" + process + "/status")
 	for line := range strings.Lines(string(status)) {
 		key, value, _ := strings.Cut(line, ":")

@@ -12,7 +12,7 @@ import (
 const (
 	// ending is the time for a holder that knows of its loss to end its work. `locker run` kills
 	// its command at once.
-	ending = time.Second
+	stopGrace = time.Second
 
 	// slow is how long a holder may take to end without a message. `locker run` gives up processes
 	// that it cannot kill after 10 s.
@@ -24,15 +24,17 @@ const (
 // longestWait returns the time after which a holder has stopped, whatever etcd reports. It checks
 // its key within a third of its TTL. If it is partitioned just before that, its last keepalive lets
 // it work for one more TTL.
-func longestWait(ttl time.Duration) time.Duration { return (ttl/3 + ttl).Round(time.Second) + ending }
+func longestWait(ttl time.Duration) time.Duration {
+	return (ttl/3 + ttl).Round(time.Second) + stopGrace
+}
 
-// awaitEnd blocks until a holder whose key was just overwritten has stopped working. That is the
+// awaitStop blocks until a holder whose key was just overwritten has stopped working. That is the
 // case when its lease is gone, or shortly after a keepalive that proves that it reached etcd once
 // its check was due. key is any key that the user may read.
 //
 // `locker run` revokes its lease when its command has exited, so stuck reports that the holder
 // still renews the lease, or kept it for a long time.
-func awaitEnd(client *etcd.Client, key string, lease int64, ttl time.Duration) (stuck bool) {
+func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) (stuck bool) {
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(context.Background(), longestWait(ttl))
 	defer cancel()
@@ -48,10 +50,10 @@ func awaitEnd(client *etcd.Client, key string, lease int64, ttl time.Duration) (
 		case l.Granted == 0 && expiring:
 			return false
 		case l.Granted == 0:
-			time.Sleep(ending)
+			time.Sleep(stopGrace)
 			return time.Since(began) > slow
 		case l.Renewed && tracker == due:
-			time.Sleep(ending)
+			time.Sleep(stopGrace)
 			granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
 			return granted > 0
 		default:

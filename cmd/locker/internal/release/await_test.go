@@ -64,7 +64,7 @@ func (s *scene) overwrite(t *testing.T) state.Holder {
 
 // The holder has stopped before the lock is released, whenever it is partitioned and whenever etcd
 // elects a leader.
-func TestAwaitEnd_HolderHasStopped(t *testing.T) {
+func TestAwaitStop_HolderHasStopped(t *testing.T) {
 	for seed := range uint64(60) {
 		simnet.Run(t, func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
@@ -87,7 +87,7 @@ func TestAwaitEnd_HolderHasStopped(t *testing.T) {
 				after(upTo(ttl), s.cluster.ElectLeader)
 			}
 			h, began := s.overwrite(t), time.Now()
-			stuck := awaitEnd(s.operator.Etcd, "job", h.Lease, ttl)
+			stuck := awaitStop(s.operator.Etcd, "job", h.Lease, ttl)
 			require.False(t, r.Held(), "seed %d: released after %v", seed, time.Since(began))
 			require.LessOrEqual(t, time.Since(began), longestWait(ttl), "seed %d", seed)
 			require.False(t, stuck, "seed %d: a partitioned holder is not stuck", seed)
@@ -97,7 +97,7 @@ func TestAwaitEnd_HolderHasStopped(t *testing.T) {
 
 // A keepalive doesn't prove that the holder has noticed the loss: it may be partitioned before its
 // next check.
-func TestAwaitEnd_PartitionAfterKeepalive(t *testing.T) {
+func TestAwaitStop_PartitionAfterKeepalive(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
 		const ttl = time.Minute
 		s := newScene(t, 1, ttl)
@@ -107,13 +107,13 @@ func TestAwaitEnd_PartitionAfterKeepalive(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		began := time.Now()
 		time.AfterFunc(5*time.Second, func() { s.cluster.Leader().KeepAlive(context.Background(), &pb.LeaseKeepAliveRequest{ID: lease}) })
-		awaitEnd(c, "job", lease, ttl)
+		awaitStop(c, "job", lease, ttl)
 		require.GreaterOrEqual(t, time.Since(began), 5*time.Second+ttl)
 	})
 }
 
 // A holder that reaches etcd loses the lock within two thirds of its TTL, even after an election.
-func TestAwaitEnd_ConnectedHolder(t *testing.T) {
+func TestAwaitStop_ConnectedHolder(t *testing.T) {
 	for _, election := range []bool{false, true} {
 		t.Run(fmt.Sprint("election=", election), func(t *testing.T) {
 			simnet.Run(t, func(t *testing.T) {
@@ -125,9 +125,9 @@ func TestAwaitEnd_ConnectedHolder(t *testing.T) {
 				if election {
 					time.AfterFunc(25*time.Second, s.cluster.ElectLeader)
 				}
-				require.True(t, awaitEnd(s.operator.Etcd, "job", h.Lease, ttl), "it keeps its lease")
+				require.True(t, awaitStop(s.operator.Etcd, "job", h.Lease, ttl), "a holder that keeps renewing its lease is reported as stuck")
 				require.False(t, r.Held())
-				require.Less(t, time.Since(began), 2*ttl/3+ending)
+				require.Less(t, time.Since(began), 2*ttl/3+stopGrace)
 			})
 		})
 	}

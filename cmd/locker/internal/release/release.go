@@ -36,7 +36,7 @@ import (
 // then, except on etcd versions whose quota ignores nested transactions.
 func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	limit := func() etcd.Limit { return c.Etcd.Within(context.Background()) }
-	ttls, within := map[int64]time.Duration{}, ending
+	ttls, within := map[int64]time.Duration{}, stopGrace
 	for _, id := range state.LeasesOf(holders) {
 		ttl, _, err := c.Etcd.TimeToLive(limit(), id)
 		if err != nil {
@@ -80,7 +80,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	var stuck atomic.Bool
 	for id, ttl := range ttls {
 		noticing.Go(func() {
-			if awaitEnd(c.Etcd, holders[0].Name, id, ttl) {
+			if awaitStop(c.Etcd, holders[0].Name, id, ttl) {
 				stuck.Store(true)
 			}
 		})

@@ -23,10 +23,10 @@ const (
 // An announcer says what a run waits for, on a terminal or with -verbose. Its methods say, follow
 // and acquired are called by one goroutine at a time.
 type announcer struct {
-	silent  bool
-	waiting string        // the lock or semaphore that a line has named, and that is not held yet
-	began   time.Time     // when the wait for it began
-	written chan struct{} // closed when the last line is written
+	disabled bool
+	waiting  string        // the lock or semaphore that a line has named, and that is not held yet
+	began    time.Time     // when the wait for it began
+	written  chan struct{} // closed when the last line is written
 }
 
 // say writes a line after the earlier ones. It does not wait for that: a terminal may be stopped,
@@ -74,7 +74,7 @@ func place(c *connect.Conn, waiters []keys.Waiter) string {
 // stop is called. Of several readers it names the first. slots is 0 for a lock. For a semaphore
 // follow does not name the holders.
 func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue string, slots int) (stop func()) {
-	if a.silent {
+	if a.disabled {
 		return func() {}
 	}
 	what := show.Text(name)

@@ -67,7 +67,7 @@ func (h *held) remaining() time.Duration {
 
 // releasing bounds what atEnd does after a signal. With the time for what a command leaves behind,
 // a run ends within 5 s then: `docker stop` kills after 10 s.
-const releasing = 3 * time.Second
+const cleanupTimeout = 3 * time.Second
 
 // atEnd calls f, a part of the end of a run, and reports whether f has ended. After a signal, all
 // parts together have the time of releasing. Then the process ends, and f with it.
@@ -77,7 +77,7 @@ func atEnd[T any](h *held, f func() T) (result T, ended bool) {
 	for {
 		if h.hurry && h.over == nil {
 			over := make(chan struct{})
-			time.AfterFunc(releasing, func() { close(over) })
+			time.AfterFunc(cleanupTimeout, func() { close(over) })
 			h.over = over
 		}
 		select {
@@ -94,21 +94,21 @@ func atEnd[T any](h *held, f func() T) (result T, ended bool) {
 // releaseAll releases all locks. Its error says that one was lost before. If etcd does not answer,
 // the locks come free with their lease.
 func (h *held) releaseAll() (lost error) {
-	type result struct{ lost, unanswered error }
+	type result struct{ lost, releaseErr error }
 	r, ended := atEnd(h, func() (r result) {
-		r.lost, r.unanswered = h.release()
+		r.lost, r.releaseErr = h.release()
 		return r
 	})
 	if !ended {
-		r.unanswered = errors.New("etcd is not responding")
+		r.releaseErr = errors.New("etcd is not responding")
 	}
-	if r.lost == nil && r.unanswered != nil && len(h.reports) > 0 && !h.failed {
-		fmt.Fprintln(os.Stderr, "locker: release failed, so the locks stay held until their lease expires:", strings.TrimPrefix(r.unanswered.Error(), "locker: "))
+	if r.lost == nil && r.releaseErr != nil && len(h.reports) > 0 && !h.failed {
+		fmt.Fprintln(os.Stderr, "locker: release failed, so the locks stay held until their lease expires:", strings.TrimPrefix(r.releaseErr.Error(), "locker: "))
 	}
 	return r.lost
 }
 
-func (h *held) release() (lost, unanswered error) {
+func (h *held) release() (lost, releaseErr error) {
 	for _, forget := range slices.Backward(h.forget) {
 		forget()
 	}
@@ -117,9 +117,9 @@ func (h *held) release() (lost, unanswered error) {
 		if errors.Is(err, locker.ErrLost) {
 			lost = err
 		} else if err != nil {
-			unanswered = err
+			releaseErr = err
 			break // Close releases the others
 		}
 	}
-	return lost, cmp.Or(h.Close(), unanswered)
+	return lost, cmp.Or(h.Close(), releaseErr)
 }

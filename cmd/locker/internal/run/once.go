@@ -29,8 +29,8 @@ func (h *held) runOnce(o Options, run func() error) error {
 		return run()
 	}
 	if job.IsNumber(o.tick) == job.IsNumber(h.job.Tick) && !o.tick.After(h.job.Tick) {
-		if later := o.laterThan(h.job.Tick); later != "" || o.talks() {
-			show.Notice("%s already ran for tick %s%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, h.forgetting(o.names[0]))
+		if later := o.laterThan(h.job.Tick); later != "" || o.isVerbose() {
+			show.Notice("%s already ran for tick %s%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, h.resetCommand(o.names[0]))
 		}
 		return nil
 	}
@@ -131,10 +131,10 @@ func (h *held) readJob(ctx context.Context, o Options) (last job.Job, err error)
 	last, err = state.Job(ctx, h.Conn, o.names[0])
 	if err == nil && time.Until(last.Tick) > keys.MaxAhead {
 		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s already ran for tick %s, which is more than an hour ahead of this host's clock; "+
-			"if this clock is correct, the tick came from a wrong clock; to let the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.forgetting(o.names[0]))}
+			"if this clock is correct, the tick came from a wrong clock; to let the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.resetCommand(o.names[0]))}
 	}
 	return last, err
 }
 
 // forgetting returns the command that deletes the last finished tick.
-func (h *held) forgetting(job string) string { return h.Command("release -force", keys.Tick(job)) }
+func (h *held) resetCommand(job string) string { return h.Command("release -force", keys.Tick(job)) }

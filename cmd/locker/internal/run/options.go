@@ -96,7 +96,7 @@ func (o *Options) setTick(text string) (err error) {
 }
 
 // talks reports whether a run says what it waits for, and why it does nothing.
-func (o *Options) talks() bool { return o.verbose || terminal.Is(os.Stderr) }
+func (o *Options) isVerbose() bool { return o.verbose || terminal.Is(os.Stderr) }
 
 // denied is the failure of a run whose lock is taken.
 func (o *Options) denied(text string) error {
@@ -111,7 +111,7 @@ func (o *Options) complete(args []string, defaultValue string) error {
 	if err := o.split(args); err != nil {
 		return err
 	}
-	for _, warning := range o.unitWarnings(o.talks()) {
+	for _, warning := range o.unitWarnings(o.isVerbose()) {
 		show.Notice("%s", warning)
 	}
 	if o.value == "" {

@@ -31,7 +31,7 @@ func Run(settings *connect.Settings, o Options, args []string) error {
 	guard.Notify(interrupts, unix.SIGINT)
 	err := runWithSignals(settings, o, args)
 	if s := exit.BySignal(0); errors.As(err, &s) && s == exit.BySignal(unix.SIGINT) && terminal.ForegroundOf(terminal.Controlling()) == unix.Getpgrp() && !signal.Ignored(unix.SIGINT) {
-		terminal.EndByInterrupt(len(interrupts) > 0)
+		terminal.ExitByInterrupt(len(interrupts) > 0)
 	}
 	return err
 }
@@ -89,7 +89,7 @@ func acquire(settings *connect.Settings, o Options, signals <-chan os.Signal) (*
 		case <-ctx.Done():
 		}
 	})
-	h, err := take(ctx, settings, o)
+	h, err := acquireWithRetry(ctx, settings, o)
 	cancel(nil)
 	listening.Wait()
 	if interrupted := exit.BySignal(0); errors.As(context.Cause(ctx), &interrupted) {
@@ -117,8 +117,8 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 	for {
 		if err == nil { // after an error the guard keeps the deadline that it has
 			var left time.Duration
-			if left, err = h.tend(o, g); err != nil {
-				err = fmt.Errorf("%s was terminated%s: %w", o.argv[0], o.elsewhere(), err)
+			if left, err = h.extendDeadline(o, g); err != nil {
+				err = fmt.Errorf("%s was terminated%s: %w", o.argv[0], o.sshWarning(), err)
 				over = time.After(left)
 			}
 		}
@@ -127,9 +127,9 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 			passed = nil
 		}
 		select {
-		case <-g.Ended:
+		case <-g.Exited:
 			if err == nil {
-				err = h.noticed(o.argv[0], g.Result())
+				err = h.reportSignal(o.argv[0], g.Result())
 			}
 			return err
 		case <-ticks.C:
@@ -144,13 +144,13 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 		case <-over:
 			return err
 		case <-h.lost.Done():
-			return fmt.Errorf("%s was killed%s: %w", o.argv[0], o.elsewhere(), context.Cause(h.lost))
+			return fmt.Errorf("%s was killed%s: %w", o.argv[0], o.sshWarning(), context.Cause(h.lost))
 		}
 	}
 }
 
 // elsewhere says that the work of a command goes on after its end.
-func (o *Options) elsewhere() string {
+func (o *Options) sshWarning() string {
 	if filepath.Base(o.argv[0]) != "ssh" || slices.Contains(o.argv, "-tt") {
 		return ""
 	}
@@ -159,7 +159,7 @@ func (o *Options) elsewhere() string {
 
 // noticed says that a signal has ended the command, and returns the error of that. It says nothing
 // of a signal that this program has passed on, nor of one that people send to end a command.
-func (h *held) noticed(command string, err error) error {
+func (h *held) reportSignal(command string, err error) error {
 	ended := exit.BySignal(0)
 	if !errors.As(err, &ended) || h.hurry || slices.Contains([]syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGPIPE}, syscall.Signal(ended)) {
 		return err
@@ -175,7 +175,7 @@ func (h *held) noticed(command string, err error) error {
 // tend extends the deadline of the guard. The command begins with the first deadline. If no more
 // time is left than the grace, a command that has not begun waits for the next renewal. One that
 // has begun must end: err says why, and left is its time for that.
-func (h *held) tend(o Options, g *guard.Process) (left time.Duration, err error) {
+func (h *held) extendDeadline(o Options, g *guard.Process) (left time.Duration, err error) {
 	deadline := proc.Clock() + h.remaining() // in this order: if this program is stopped in between, the deadline is too early, and not too late
 	left = deadline - proc.Clock()
 	if left > time.Duration(o.grace) {
@@ -183,7 +183,7 @@ func (h *held) tend(o Options, g *guard.Process) (left time.Duration, err error)
 		return left, nil
 	}
 	if g.Deadline != 0 {
-		g.End()
+		g.Terminate()
 		text := "the lease was not renewed in time"
 		if cause := h.Locks.Stats().Err; cause != nil {
 			text += ": " + cause.Error()

@@ -135,7 +135,7 @@ func (h Holder) LeaseNote() string {
 		return ", detached, " + h.Lifetime.String()
 	case h.IsDetached(): // the lease was not read
 		return ", detached"
-	case h.Lifetime.Silent():
+	case h.Lifetime.Unresponsive():
 		return ", " + h.Lifetime.String()
 	}
 	return ""

@@ -57,7 +57,7 @@ func TestJobsUnder(t *testing.T) {
 
 	jobs, err = JobsUnder(t.Context(), c, "night/db/")
 	require.NoError(t, err)
-	require.Empty(t, jobs, "a job is not below its own name")
+	require.Empty(t, jobs, "the prefix NAME/ must not match the job NAME")
 
 	none, err := Job(t.Context(), c, "night/held")
 	require.NoError(t, err)

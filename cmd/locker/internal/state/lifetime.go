@@ -25,7 +25,7 @@ type Lifetime struct {
 
 // Silent reports whether the holder is overdue. It sends a keepalive every third of the TTL, unless
 // it has crashed, is paused, or cannot reach etcd. A detached lock is never silent.
-func (l Lifetime) Silent() bool { return !l.Detached && l.Age > l.Granted/2 }
+func (l Lifetime) Unresponsive() bool { return !l.Detached && l.Age > l.Granted/2 }
 
 // ExpiresIn returns the time until the lease expires unless it is renewed. It is capped at the TTL,
 // because an etcd leader that is still taking over reports centuries.
@@ -37,7 +37,7 @@ func (l Lifetime) String() string {
 		return "expired"
 	case l.Detached:
 		return "expires in " + show.Remaining(l.ExpiresIn())
-	case l.Silent():
+	case l.Unresponsive():
 		return "unresponsive " + show.Duration(l.Age)
 	case l.Reset:
 		return "unknown"
@@ -46,8 +46,8 @@ func (l Lifetime) String() string {
 }
 
 const (
-	leasesWithin = 2 * time.Second // bounds the reads of all leases together
-	leasesAtOnce = 8
+	leaseReadTimeout     = 2 * time.Second // bounds the reads of all leases together
+	leaseReadConcurrency = 8
 )
 
 // A Tracker follows other clients' leases over successive reads. A new etcd leader resets every
@@ -79,8 +79,8 @@ type sample struct {
 func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids []int64) (map[int64]Lifetime, error) {
 	before := client.Term()
 	samples := make([]sample, len(ids))
-	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leasesWithin)}
-	syncutil.For(len(ids), leasesAtOnce, func(i int) {
+	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leaseReadTimeout)}
+	syncutil.For(len(ids), leaseReadConcurrency, func(i int) {
 		s := &samples[i]
 		s.sent = time.Now()
 		s.granted, s.left, s.err = client.TimeToLive(limit, ids[i])
@@ -130,7 +130,7 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 			n.expires = h.expires
 		}
 	}
-	if n.Reset && h.Silent() { // an election doesn't revive a holder
+	if n.Reset && h.Unresponsive() { // an election doesn't revive a holder
 		n.Age = h.Age + n.read.Sub(h.read)
 	}
 	return n
@@ -142,7 +142,7 @@ func WithExpiry(ctx context.Context, client *etcd.Client, h Holder) Holder {
 	if !h.IsDetached() {
 		return h
 	}
-	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leasesWithin)}
+	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leaseReadTimeout)}
 	if granted, left, err := client.TimeToLive(limit, h.Lease); err == nil {
 		h.Lifetime = Lifetime{Granted: granted, Left: left, Detached: true}
 	}

@@ -60,7 +60,7 @@ func TestTracker_Election(t *testing.T) {
 					require.NoError(t, err)
 					l := lifetimes[id]
 					require.Regexp(t, test.want[at], l.String(), "after %d s", at)
-					require.False(t, test.dead && l.Renewed || !test.dead && l.Silent(), "after %d s: %+v", at, l)
+					require.False(t, test.dead && l.Renewed || !test.dead && l.Unresponsive(), "after %d s: %+v", at, l)
 				}
 			})
 		})
@@ -83,14 +83,14 @@ func TestHistory_UnreliableSamples(t *testing.T) {
 }
 
 // An unresponsive etcd delays the result by a fixed time, however many leases there are.
-func TestTracker_Silence(t *testing.T) {
+func TestTracker_UnresponsiveEtcd(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
 		_, clients, links := newClients(t)
 		links[0].Freeze(time.Minute)
 		began := time.Now()
-		_, err := new(Tracker).Read(t.Context(), clients[0], "key", make([]int64, 3*leasesAtOnce))
+		_, err := new(Tracker).Read(t.Context(), clients[0], "key", make([]int64, 3*leaseReadConcurrency))
 		require.ErrorIs(t, err, etcd.ErrNoAnswer)
-		require.Equal(t, leasesWithin+clients[0].Timeout, time.Since(began))
+		require.Equal(t, leaseReadTimeout+clients[0].Timeout, time.Since(began))
 	})
 }
 
@@ -105,7 +105,7 @@ func TestTracker_Detached(t *testing.T) {
 			time.Sleep(d)
 			lifetimes, err := tracker.Read(t.Context(), clients[0], "key", []int64{id})
 			require.NoError(t, err)
-			require.False(t, lifetimes[id].Silent())
+			require.False(t, lifetimes[id].Unresponsive())
 			return lifetimes[id].String()
 		}
 		require.Equal(t, "expires in 9s", after(50*time.Second))
@@ -129,6 +129,6 @@ func TestWithExpiry_Outage(t *testing.T) {
 		require.Empty(t, note(1))
 		require.Zero(t, time.Since(began))
 		require.Equal(t, ", detached", note(keys.DetachedTag))
-		require.Equal(t, leasesWithin, time.Since(began))
+		require.Equal(t, leaseReadTimeout, time.Since(began))
 	})
 }

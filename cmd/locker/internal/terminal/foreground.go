@@ -66,10 +66,10 @@ func ReaderGone(file *os.File) bool {
 	return n > 0 && files[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
 }
 
-// EndByInterrupt ends this program by SIGINT. A shell ends its script if it has got SIGINT itself,
+// ExitByInterrupt ends this program by SIGINT. A shell ends its script if it has got SIGINT itself,
 // and the program that it waits for has ended by it. If the terminal has sent SIGINT to the command
 // only, this program has not received it, and sends it to the rest of the foreground.
-func EndByInterrupt(received bool) {
+func ExitByInterrupt(received bool) {
 	signal.Reset(unix.SIGINT)
 	target := 0 // the process group
 	if received {

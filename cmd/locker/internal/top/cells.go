@@ -14,9 +14,9 @@ type lifetimes = map[int64]state.Lifetime
 
 // line returns the cells of a row. expanded reports whether its slots are listed beneath it.
 func (r *row) line(leases lifetimes, expanded bool, now time.Time) (l line) {
-	renewed, silent := renewal(r.members(), leases)
+	renewed, unresponsive := renewal(r.members(), leases)
 	l[nameColumn].text = show.Word(r.name)
-	l[holderColumn] = r.holderCell(silent, expanded)
+	l[holderColumn] = r.holderCell(unresponsive, expanded)
 	l[renewedColumn].head = renewed
 	l[lastRunColumn].head = lastRun(r.job, now)
 	if r.kind == blocked {
@@ -56,15 +56,15 @@ func (c client) role() string {
 
 // holderCell names the holder. A folded row counts its holders instead, and names the silent one,
 // if any, or else the oldest.
-func (r *row) holderCell(silent *client, expanded bool) cell {
-	named, count := silent, ""
+func (r *row) holderCell(unresponsive *client, expanded bool) cell {
+	named, count := unresponsive, ""
 	if named == nil && len(r.holders) > 0 && r.kind != share {
 		named = &r.holders[0]
 	}
 	switch n := len(r.holders); {
 	case r.kind == share && r.partitions > 0:
 		count = fmt.Sprintf("%d/%d", n, max(n, r.partitions))
-		if silent == nil { // 80 columns have no room for both the count and a name
+		if unresponsive == nil { // 80 columns have no room for both the count and a name
 			count += ", " + plural(len(r.replicas), "replica")
 		}
 	case r.kind == share:
@@ -104,7 +104,7 @@ func (r *row) onlyReaders() bool {
 // renewal describes the least healthy lease among clients, and returns its client if that client is
 // silent. Unless one is silent, the text is empty until all the leases have been read. For a
 // detached lock, it says when the lock expires.
-func renewal(clients []client, leases lifetimes) (text string, silent *client) {
+func renewal(clients []client, leases lifetimes) (text string, unresponsive *client) {
 	var worst state.Lifetime
 	var unread, reset, expired bool
 	for i, c := range clients {
@@ -113,9 +113,9 @@ func renewal(clients []client, leases lifetimes) (text string, silent *client) {
 			unread = true
 		case l.Granted == 0:
 			expired = true
-		case l.Silent() && (silent == nil || l.Age > worst.Age):
-			worst, silent = l, &clients[i]
-		case silent == nil:
+		case l.Unresponsive() && (unresponsive == nil || l.Age > worst.Age):
+			worst, unresponsive = l, &clients[i]
+		case unresponsive == nil:
 			reset = reset || l.Reset
 			if l.Age >= worst.Age {
 				worst = l
@@ -123,8 +123,8 @@ func renewal(clients []client, leases lifetimes) (text string, silent *client) {
 		}
 	}
 	switch {
-	case silent != nil:
-		return worst.String(), silent
+	case unresponsive != nil:
+		return worst.String(), unresponsive
 	case expired:
 		return "expired", nil
 	case unread || len(clients) == 0:

@@ -18,10 +18,10 @@ import (
 
 // A run that gives back one of several locks does not wait for a silent etcd. Otherwise a signal
 // would not end it in time.
-func TestTaking_Silence(t *testing.T) {
+func TestAcquirer_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		run := taking{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, ctx: t.Context(), o: Options{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
+		run := acquirer{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, ctx: t.Context(), o: Options{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
 		require.True(t, run.Try(0))
 		server.Freeze()
 		began := time.Now()
@@ -34,14 +34,14 @@ func TestTaking_Silence(t *testing.T) {
 
 // With -try, a run says when a detached lock expires. If the job is overdue, it doesn't blame a
 // hung holder.
-func TestTaking_Detached(t *testing.T) {
+func TestAcquirer_Detached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		_, err := server.NewClient().Lock("job", "ops", nil).Detach(t.Context(), 90*time.Second)
 		require.NoError(t, err)
-		run := taking{
+		run := acquirer{
 			held: &held{Conn: new(connect.Settings).NewConn(server.NewClient()), lost: context.Background()},
-			ctx:  t.Context(), say: &announcer{silent: true}, names: []string{"job"},
+			ctx:  t.Context(), say: &announcer{disabled: true}, names: []string{"job"},
 			o: Options{value: "cron", try: true, busy: exit.Denied, names: []string{"job"}},
 		}
 		err = run.Wait(0)

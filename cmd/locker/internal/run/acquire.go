@@ -24,22 +24,22 @@ import (
 
 // take connects to etcd and takes all locks. On an error nothing is held. An outage of etcd during
 // the wait is no error. With -wait that is also true of the connection.
-func take(ctx context.Context, settings *connect.Settings, o Options) (*held, error) {
+func acquireWithRetry(ctx context.Context, settings *connect.Settings, o Options) (*held, error) {
 	waiting := ctx
 	if o.wait > 0 {
 		var cancel context.CancelFunc
 		waiting, cancel = context.WithTimeout(ctx, time.Duration(o.wait))
 		defer cancel()
 	}
-	say := announcer{silent: !o.talks()}
+	say := announcer{disabled: !o.isVerbose()}
 	patient := o.wait > 0
 	for again := false; ; again = true {
-		h, connected, err := takeAll(waiting, settings, o, &say)
+		h, connected, err := acquireAll(waiting, settings, o, &say)
 		patient = patient || connected && !o.try
 		if err == nil || !patient || waiting.Err() != nil || !transient(err) {
 			return h, err
 		}
-		if !again && !say.silent {
+		if !again && !say.disabled {
 			say.say("retrying: " + strings.TrimPrefix(err.Error(), "locker: "))
 		}
 		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute))) // etcd may be busy with the logins of other runs
@@ -65,7 +65,7 @@ func transient(err error) bool {
 	return false
 }
 
-func takeAll(waiting context.Context, settings *connect.Settings, o Options, say *announcer) (h *held, connected bool, err error) {
+func acquireAll(waiting context.Context, settings *connect.Settings, o Options, say *announcer) (h *held, connected bool, err error) {
 	life, end := context.WithCancel(context.Background()) // of the client: the end of the wait ends it only while it connects
 	stop := context.AfterFunc(waiting, end)
 	c, err := settings.Connect(life, time.Duration(o.ttl))
@@ -80,7 +80,7 @@ func takeAll(waiting context.Context, settings *connect.Settings, o Options, say
 		return nil, false, err
 	}
 	h = &held{Conn: c, tokens: make([]int64, len(o.names)), lost: context.Background()}
-	t := taking{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
+	t := acquirer{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
 	if _, err = multilock.Acquire(len(t.names), &t); err == nil {
 		t.keep(len(t.names))
 		err = context.Cause(t.lost) // of a lock that was lost while the run took the others
@@ -98,7 +98,7 @@ func takeAll(waiting context.Context, settings *connect.Settings, o Options, say
 }
 
 // taking acquires the locks of one run, for multilock.Acquire.
-type taking struct {
+type acquirer struct {
 	*held
 	ctx   context.Context // of the wait
 	o     Options
@@ -113,10 +113,10 @@ type tried struct {
 }
 
 // Wait takes one more lock. The wait ends if one of the earlier locks is lost.
-func (t *taking) Wait(i int) error {
+func (t *acquirer) Wait(i int) error {
 	t.keep(i)
 	name := t.names[i]
-	lock, queue := t.locking(name, t.o)
+	lock, queue := t.lockFunc(name, t.o)
 	switch byCallers := t.heldByCallers(t.ctx, queue, t.o); {
 	case byCallers && t.o.slots > 0:
 		return t.o.denied(fmt.Sprintf("every slot of %s is held by a parent `locker run`; waiting would deadlock", show.Text(name)))
@@ -148,10 +148,10 @@ func (t *taking) Wait(i int) error {
 }
 
 // Try takes a lock that is free.
-func (t *taking) Try(i int) bool {
+func (t *acquirer) Try(i int) bool {
 	now := t.o
 	now.try = true
-	lock, queue := t.locking(t.names[i], now)
+	lock, queue := t.lockFunc(t.names[i], now)
 	if t.heldByCallers(t.ctx, queue, t.o) { // Wait says so
 		return false
 	}
@@ -165,13 +165,13 @@ func (t *taking) Try(i int) bool {
 
 // Release releases a lock that Try has taken. It does not wait for etcd: after a signal, a silent
 // one must not keep this program for longer than releaseAll does.
-func (t *taking) Release(i int) {
+func (t *acquirer) Release(i int) {
 	r := t.tried[i].report // Try may replace it meanwhile
 	go r.Unlock()          // Close ends it, at the latest
 }
 
 // keep notes that the run holds the first n locks.
-func (t *taking) keep(n int) {
+func (t *acquirer) keep(n int) {
 	for i := len(t.reports); i < n; i++ {
 		r, name := t.tried[i].report, t.names[i]
 		t.reports = append(t.reports, r)
@@ -221,7 +221,7 @@ func (h *held) otherKind(ctx context.Context, name string, o Options) string {
 
 // locking returns the function that acquires what the flags of a run mean by a name, and the name
 // under which clients wait for that, as in locker.Holder.
-func (h *held) locking(name string, o Options) (lock func(ctx context.Context, value string) locker.Report, queue string) {
+func (h *held) lockFunc(name string, o Options) (lock func(ctx context.Context, value string) locker.Report, queue string) {
 	locks := h.Locks
 	if o.try {
 		locks = locks.WaitAtMost(0)
