@@ -34,7 +34,7 @@ func (c Clock) Intercept(ctx context.Context, method string, req, reply any, cc 
 	err := invoke(ctx, method, c.request(txn), reply, cc, opts...)
 	if err == nil {
 		resp := reply.(*pb.TxnResponse)
-		resp.Responses = c.answers(resp.Responses)
+		resp.Responses = c.responses(resp.Responses)
 	}
 	return err
 }
@@ -59,12 +59,12 @@ func (c Clock) operations(ops []*pb.RequestOp) []*pb.RequestOp {
 	return changed
 }
 
-func (c Clock) answers(ops []*pb.ResponseOp) []*pb.ResponseOp {
+func (c Clock) responses(ops []*pb.ResponseOp) []*pb.ResponseOp {
 	changed := make([]*pb.ResponseOp, len(ops))
 	for i, op := range ops {
 		changed[i] = op
 		if t := op.GetResponseTxn(); t != nil {
-			txn := &pb.TxnResponse{Header: t.Header, Succeeded: t.Succeeded, Responses: c.answers(t.Responses)}
+			txn := &pb.TxnResponse{Header: t.Header, Succeeded: t.Succeeded, Responses: c.responses(t.Responses)}
 			changed[i] = &pb.ResponseOp{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: txn}}
 		}
 		if r := op.GetResponseRange(); r != nil && len(r.Kvs) == 1 && isJobKey(r.Kvs[0].Key) {

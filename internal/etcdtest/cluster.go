@@ -70,7 +70,7 @@ type Cluster struct {
 }
 
 // answer is a line that the program prints.
-type answer struct {
+type response struct {
 	Endpoints []string `json:"endpoints"`
 	Dir       string   `json:"dir"`
 	Leader    int      `json:"leader"`
@@ -185,7 +185,7 @@ func (c *Cluster) Start(members ...int) error { return c.do("start", members...)
 
 // StartWith is Start with another etcd binary, which the member keeps.
 func (c *Cluster) StartWith(member int, path string) error {
-	_, err := c.ask(fmt.Sprintf("start %d %s", member, path))
+	_, err := c.roundTrip(fmt.Sprintf("start %d %s", member, path))
 	return err
 }
 
@@ -205,7 +205,7 @@ func (c *Cluster) Join(members ...int) error { return c.do("join", members...) }
 // Leader waits until a member that is neither frozen nor isolated leads, and returns it. Not while
 // authentication is on: etcd then keeps it a secret.
 func (c *Cluster) Leader() (int, error) {
-	a, err := c.ask("leader")
+	a, err := c.roundTrip("leader")
 	return a.Leader, err
 }
 
@@ -214,34 +214,34 @@ func (c *Cluster) do(verb string, members ...int) error {
 	for _, m := range members {
 		list = append(list, strconv.Itoa(m))
 	}
-	_, err := c.ask(verb + " " + strings.Join(list, ","))
+	_, err := c.roundTrip(verb + " " + strings.Join(list, ","))
 	return err
 }
 
-func (c *Cluster) ask(command string) (answer, error) {
+func (c *Cluster) roundTrip(command string) (response, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if _, err := io.WriteString(c.stdin, command+"\n"); err != nil {
-		return answer{}, fmt.Errorf("cluster: %s: %w", command, err)
+		return response{}, fmt.Errorf("cluster: %s: %w", command, err)
 	}
 	a, err := c.read()
 	if err != nil {
-		return answer{}, fmt.Errorf("cluster: %s: %w", command, err)
+		return response{}, fmt.Errorf("cluster: %s: %w", command, err)
 	}
 	return a, nil
 }
 
-func (c *Cluster) read() (answer, error) {
+func (c *Cluster) read() (response, error) {
 	line, err := c.stdout.ReadBytes('\n')
 	if err != nil {
-		return answer{}, fmt.Errorf("the cluster is gone: %w", err)
+		return response{}, fmt.Errorf("the cluster is gone: %w", err)
 	}
-	var a answer
+	var a response
 	if err := json.Unmarshal(line, &a); err != nil {
-		return answer{}, fmt.Errorf("malformed response %q: %w", line, err)
+		return response{}, fmt.Errorf("malformed response %q: %w", line, err)
 	}
 	if a.Error != "" {
-		return answer{}, errors.New(a.Error)
+		return response{}, errors.New(a.Error)
 	}
 	return a, nil
 }

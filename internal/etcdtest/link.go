@@ -92,7 +92,7 @@ func (l *Link) SwallowOpen() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for c := range l.open {
-		c.silent = true
+		c.swallowAll = true
 	}
 	l.wake()
 }
@@ -133,7 +133,7 @@ func (l *Link) Heal() {
 		if c.lost[ToServer] || c.lost[ToClient] {
 			c.end(true)
 		}
-		c.silent = false
+		c.swallowAll = false
 	}
 	l.faults, l.refuse = [2]fault{}, false
 	l.wake()
@@ -183,9 +183,9 @@ type conn struct {
 	cancel context.CancelFunc
 
 	// Guarded by link.mu:
-	sockets []*net.TCPConn
-	lost    [2]bool // the direction has swallowed bytes
-	silent  bool    // both directions swallow bytes, whatever the link does
+	sockets    []*net.TCPConn
+	lost       [2]bool // the direction has swallowed bytes
+	swallowAll bool    // both directions swallow bytes, whatever the link does
 }
 
 // packet is what one read returned: bytes, or the end of the stream.
@@ -312,7 +312,7 @@ func (c *conn) next(d Direction, queue <-chan packet) (packet, bool) {
 	for {
 		c.link.mu.Lock()
 		f, changed := c.link.faults[d], c.link.changed
-		c.lost[d] = c.lost[d] || f.swallow || c.silent
+		c.lost[d] = c.lost[d] || f.swallow || c.swallowAll
 		passes := !f.hold && !c.lost[d]
 		c.link.mu.Unlock()
 		if passes {

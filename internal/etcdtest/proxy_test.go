@@ -62,10 +62,10 @@ func exchange(t *testing.T, conn net.Conn, text string) {
 	t.Helper()
 	_, err := io.WriteString(conn, text)
 	require.NoError(t, err)
-	answer := make([]byte, len(text))
-	_, err = io.ReadFull(conn, answer)
+	echo := make([]byte, len(text))
+	_, err = io.ReadFull(conn, echo)
 	require.NoError(t, err)
-	require.Equal(t, text, string(answer))
+	require.Equal(t, text, string(echo))
 }
 
 // A client sends a byte while the network has a fault, and reads after the end of the fault.

@@ -18,25 +18,25 @@ const root = "root" // the user that is needed to switch authentication on, and 
 
 // users are the users of a cluster, and what they may do.
 type users struct {
-	enabled   bool // authentication is on
-	passwords map[string]string
-	roles     map[string][]string // of each user
-	rights    map[string][]right  // of each role
+	enabled     bool // authentication is on
+	passwords   map[string]string
+	roles       map[string][]string     // of each user
+	permissions map[string][]permission // of each role
 
 	// Login tokens are lost when the cluster restarts.
-	tokens map[string]string // the user of each
-	issued int               // the number of the last token
-	ahead  int               // the last token from before a restore, if that is later than the backup; otherwise 0
-	backup int               // the last token that is as old as the backup
+	authTokens map[string]string // the user of each
+	issued     int               // the number of the last token
+	ahead      int               // the last token from before a restore, if that is later than the backup; otherwise 0
+	backup     int               // the last token that is as old as the backup
 }
 
-type right struct {
+type permission struct {
 	span        span
 	read, write bool
 }
 
 func newUsers() *users {
-	return &users{passwords: map[string]string{}, roles: map[string][]string{}, rights: map[string][]right{}, tokens: map[string]string{}}
+	return &users{passwords: map[string]string{}, roles: map[string][]string{}, permissions: map[string][]permission{}, authTokens: map[string]string{}}
 }
 
 // clone returns the users without their tokens.
@@ -46,8 +46,8 @@ func (u *users) clone() *users {
 	for user, roles := range u.roles {
 		c.roles[user] = slices.Clone(roles)
 	}
-	for role, rights := range u.rights {
-		c.rights[role] = slices.Clone(rights)
+	for role, permissions := range u.permissions {
+		c.permissions[role] = slices.Clone(permissions)
 	}
 	return c
 }
@@ -94,27 +94,27 @@ func (c *Cluster) Password(user string) string {
 func (c *Cluster) ExpireTokens() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	clear(c.users.tokens)
+	clear(c.users.authTokens)
 }
 
 // A sender is the user that has sent a request.
 type sender struct {
-	users *users
-	name  string // empty if the request has no token
-	free  bool   // to do everything, because authentication is off or does not matter
+	users  *users
+	name   string // empty if the request has no token
+	exempt bool   // to do everything, because authentication is off or does not matter
 }
 
 // sender returns the user that has sent a request. If one is required, a request without a token is
 // an error. The caller must hold c.mu. sender releases it while it waits, and returns an error
 // after that.
 func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
-	s := sender{users: c.users, free: !c.users.enabled}
-	if s.free {
+	s := sender{users: c.users, exempt: !c.users.enabled}
+	if s.exempt {
 		return s, nil
 	}
-	if tokens := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC); len(tokens) > 0 {
-		s.name = c.users.tokens[tokens[0]]
-		if s.name == "" && c.users.isAhead(tokens[0]) {
+	if authTokens := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC); len(authTokens) > 0 {
+		s.name = c.users.authTokens[authTokens[0]]
+		if s.name == "" && c.users.isAhead(authTokens[0]) {
 			if sender, ok := ctx.Value(senderKey{}).(context.Context); ok {
 				ctx = sender
 			}
@@ -135,11 +135,11 @@ func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
 // writer is sender for a request that becomes an entry in the log.
 func (c *Cluster) writer(ctx context.Context, required bool) (sender, error) {
 	s, err := c.sender(ctx, required)
-	s.free = s.free || len(c.full) > 0 && c.rules.alarmEndsRights
+	s.exempt = s.exempt || len(c.full) > 0 && c.rules.alarmSkipsPermissions
 	return s, err
 }
 
-func (s sender) mayDoAll() bool { return s.free || slices.Contains(s.users.roles[s.name], root) }
+func (s sender) mayDoAll() bool { return s.exempt || slices.Contains(s.users.roles[s.name], root) }
 
 // mayManage returns an error unless the sender may change users and roles.
 func (s sender) mayManage() error {
@@ -153,11 +153,11 @@ func (s sender) mayManage() error {
 }
 
 func (s sender) mayRead(key, end []byte) error {
-	return s.may(span{key, end}, func(r right) bool { return r.read })
+	return s.may(span{key, end}, func(r permission) bool { return r.read })
 }
 
 func (s sender) mayWrite(key, end []byte) error {
-	return s.may(span{key, end}, func(r right) bool { return r.write })
+	return s.may(span{key, end}, func(r permission) bool { return r.write })
 }
 
 func (s sender) mayReadAll(l *lease) error { return s.mayAll(l, s.mayRead) }
@@ -179,7 +179,7 @@ func (s sender) mayAll(l *lease, may func(key, end []byte) error) error {
 }
 
 // may returns an error unless rights of one kind cover a span, together if need be.
-func (s sender) may(wanted span, kind func(right) bool) error {
+func (s sender) may(wanted span, kind func(permission) bool) error {
 	switch {
 	case s.mayDoAll():
 		return nil
@@ -188,7 +188,7 @@ func (s sender) may(wanted span, kind func(right) bool) error {
 	}
 	var spans []span
 	for _, role := range s.users.roles[s.name] {
-		for _, r := range s.users.rights[role] {
+		for _, r := range s.users.permissions[role] {
 			if kind(r) {
 				spans = append(spans, r.span)
 			}
@@ -237,7 +237,7 @@ func (m *Member) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*
 	}
 	c.users.issued++
 	token := fmt.Sprintf("%s@%p.%d", r.Name, c, c.users.issued) // no other cluster knows it
-	c.users.tokens[token] = r.Name
+	c.users.authTokens[token] = r.Name
 	return &pb.AuthenticateResponse{Header: m.header(), Token: token}, m.awaitApplied(ctx)
 }
 
@@ -279,7 +279,7 @@ func (m *Member) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*pb.A
 func (m *Member) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
 	h, err := m.manage(ctx, func(u *users) error {
 		u.enabled = false
-		clear(u.tokens)
+		clear(u.authTokens)
 		return nil
 	})
 	return &pb.AuthDisableResponse{Header: h}, err
@@ -306,7 +306,7 @@ func (m *Member) UserChangePassword(ctx context.Context, r *pb.AuthUserChangePas
 			return rpctypes.ErrGRPCUserNotFound
 		}
 		u.passwords[r.Name] = r.Password
-		maps.DeleteFunc(u.tokens, func(_, user string) bool { return user == r.Name })
+		maps.DeleteFunc(u.authTokens, func(_, user string) bool { return user == r.Name })
 		return nil
 	})
 	return &pb.AuthUserChangePasswordResponse{Header: h}, err
@@ -332,7 +332,7 @@ func (m *Member) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest) (*
 		}
 		delete(u.passwords, r.Name)
 		delete(u.roles, r.Name)
-		maps.DeleteFunc(u.tokens, func(_, user string) bool { return user == r.Name })
+		maps.DeleteFunc(u.authTokens, func(_, user string) bool { return user == r.Name })
 		return nil
 	})
 	return &pb.AuthUserDeleteResponse{Header: h}, err
@@ -343,7 +343,7 @@ func (m *Member) UserGrantRole(ctx context.Context, r *pb.AuthUserGrantRoleReque
 		if _, exists := u.passwords[r.User]; !exists {
 			return rpctypes.ErrGRPCUserNotFound
 		}
-		if _, exists := u.rights[r.Role]; !exists && r.Role != root {
+		if _, exists := u.permissions[r.Role]; !exists && r.Role != root {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
 		if !slices.Contains(u.roles[r.User], r.Role) {
@@ -359,10 +359,10 @@ func (m *Member) RoleAdd(ctx context.Context, r *pb.AuthRoleAddRequest) (*pb.Aut
 		if r.Name == "" {
 			return rpctypes.ErrGRPCRoleEmpty
 		}
-		if _, exists := u.rights[r.Name]; exists {
+		if _, exists := u.permissions[r.Name]; exists {
 			return rpctypes.ErrGRPCRoleAlreadyExist
 		}
-		u.rights[r.Name] = nil
+		u.permissions[r.Name] = nil
 		return nil
 	})
 	return &pb.AuthRoleAddResponse{Header: h}, err
@@ -370,7 +370,7 @@ func (m *Member) RoleAdd(ctx context.Context, r *pb.AuthRoleAddRequest) (*pb.Aut
 
 func (m *Member) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
 	h, err := m.manage(ctx, func(u *users) error {
-		if _, exists := u.rights[r.Name]; !exists {
+		if _, exists := u.permissions[r.Name]; !exists {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
 		if r.Perm == nil {
@@ -378,8 +378,8 @@ func (m *Member) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPer
 		}
 		// The kinds of permission are READ, WRITE and READWRITE. The names of etcd's constants
 		// depend on its version.
-		granted := right{span: span{r.Perm.Key, r.Perm.RangeEnd}, read: r.Perm.PermType != 1, write: r.Perm.PermType != 0}
-		u.rights[r.Name] = append(without(u.rights[r.Name], granted.span), granted)
+		granted := permission{span: span{r.Perm.Key, r.Perm.RangeEnd}, read: r.Perm.PermType != 1, write: r.Perm.PermType != 0}
+		u.permissions[r.Name] = append(without(u.permissions[r.Name], granted.span), granted)
 		return nil
 	})
 	return &pb.AuthRoleGrantPermissionResponse{Header: h}, err
@@ -387,20 +387,20 @@ func (m *Member) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPer
 
 func (m *Member) RoleRevokePermission(ctx context.Context, r *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
 	h, err := m.manage(ctx, func(u *users) error {
-		rights, exists := u.rights[r.Role]
+		permissions, exists := u.permissions[r.Role]
 		if !exists {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
-		left := without(rights, span{r.Key, r.RangeEnd})
-		if len(left) == len(rights) {
+		left := without(permissions, span{r.Key, r.RangeEnd})
+		if len(left) == len(permissions) {
 			return rpctypes.ErrGRPCPermissionNotGranted
 		}
-		u.rights[r.Role] = left
+		u.permissions[r.Role] = left
 		return nil
 	})
 	return &pb.AuthRoleRevokePermissionResponse{Header: h}, err
 }
 
-func without(rights []right, s span) []right {
-	return slices.DeleteFunc(slices.Clone(rights), func(r right) bool { return bytes.Equal(r.span.key, s.key) && bytes.Equal(r.span.end, s.end) })
+func without(permissions []permission, s span) []permission {
+	return slices.DeleteFunc(slices.Clone(permissions), func(r permission) bool { return bytes.Equal(r.span.key, s.key) && bytes.Equal(r.span.end, s.end) })
 }

@@ -14,9 +14,9 @@ func TestMayAll_SkipsKeysWithoutAuthentication(t *testing.T) {
 	for i := range 10 {
 		l.keys[fmt.Sprint(i)] = true
 	}
-	for free, want := range map[bool]int{true: 0, false: len(l.keys)} {
+	for exempt, want := range map[bool]int{true: 0, false: len(l.keys)} {
 		checks := 0
-		by := sender{users: newUsers(), name: "shop", free: free}
+		by := sender{users: newUsers(), name: "shop", exempt: exempt}
 		require.NoError(t, by.mayAll(l, func(_, _ []byte) error { checks++; return nil }))
 		require.Equal(t, want, checks)
 	}

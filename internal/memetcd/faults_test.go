@@ -113,7 +113,7 @@ func TestNoQuorum(t *testing.T) {
 		leader.Pause()
 		second.Pause()
 		c.ElectLeader()
-		require.Equal(t, leader, c.Leader(), "without a majority there is no election")
+		require.Equal(t, leader, c.Leader(), "there is no election without quorum")
 		time.AfterFunc(time.Minute, func() { second.Resume(0); c.ElectLeader() })
 		start := time.Now()
 		require.Nil(t, get(t, third, "a", false))
@@ -137,7 +137,7 @@ func TestMemberLags(t *testing.T) {
 		time.AfterFunc(time.Second, func() { behind.Lag(false) })
 		resp, err := behind.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 10})
 		require.NoError(t, err)
-		require.Equal(t, get(t, other, "b", true).ModRevision, resp.Header.Revision, "a grant is applied after all that was committed before")
+		require.Equal(t, get(t, other, "b", true).ModRevision, resp.Header.Revision, "a grant is applied after all earlier commits")
 	})
 }
 
@@ -163,7 +163,7 @@ func TestRestore(t *testing.T) {
 		require.EqualValues(t, firstTerm, resp.Header.RaftTerm)
 
 		time.Sleep(ttl - 1)
-		require.EqualValues(t, 10, renew(t, m, lease).TTL, "the lease has begun anew")
+		require.EqualValues(t, 10, renew(t, m, lease).TTL, "the restore should reset the lease to its full TTL")
 		pass(ttl)
 		require.Nil(t, get(t, m, "a", false))
 		c.Restore(backup)
@@ -189,7 +189,7 @@ func newClusterWithUser(t *testing.T) (c *Cluster, m *Member, login func() conte
 	}
 }
 
-func TestTokensExpire(t *testing.T) {
+func TestAuthTokensExpire(t *testing.T) {
 	c, m, login := newClusterWithUser(t)
 	put := func(ctx context.Context) error {
 		_, err := m.Put(ctx, &pb.PutRequest{Key: []byte("a")})
@@ -209,7 +209,7 @@ func TestTokensExpire(t *testing.T) {
 
 // A restored cluster refuses the login tokens that are older than the backup. It does not answer
 // requests with later ones.
-func TestRestore_Tokens(t *testing.T) {
+func TestRestore_AuthTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, m, login := newClusterWithUser(t)
 		read := func(ctx context.Context) error {

@@ -141,7 +141,7 @@ func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Comp
 	if err != nil {
 		return nil, err
 	}
-	if err := by.mayManage(); err != nil && c.rules.fullRights {
+	if err := by.mayManage(); err != nil && c.rules.fullPermissions {
 		return nil, err
 	}
 	switch {

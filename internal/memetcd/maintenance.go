@@ -15,7 +15,7 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	if err := m.awaitRunning(ctx); err != nil {
 		return nil, err
 	}
-	if _, err := c.sender(ctx, c.rules.fullRights); err != nil {
+	if _, err := c.sender(ctx, c.rules.fullPermissions); err != nil {
 		return nil, err
 	}
 	h := m.header()
@@ -30,12 +30,12 @@ func (m *Member) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
-	by, err := c.sender(ctx, c.rules.fullRights)
+	by, err := c.sender(ctx, c.rules.fullPermissions)
 	if err != nil {
 		return nil, err
 	}
 	if r.Action != pb.AlarmRequest_GET {
-		if err := by.mayManage(); err != nil && c.rules.fullRights {
+		if err := by.mayManage(); err != nil && c.rules.fullPermissions {
 			return nil, err
 		}
 		if r.Alarm != pb.AlarmType_NOSPACE {

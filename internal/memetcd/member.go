@@ -118,7 +118,7 @@ func (m *Member) Resume(unaware time.Duration) {
 				c.revoke(l)
 			}
 		}
-		m.endTimer()
+		m.stopTimer()
 		m.stale.timer = time.AfterFunc(unaware, func() {
 			c.mu.Lock()
 			defer c.mu.Unlock()
@@ -132,7 +132,7 @@ func (m *Member) Resume(unaware time.Duration) {
 	c.revokeExpired()
 }
 
-func (m *Member) endTimer() {
+func (m *Member) stopTimer() {
 	if m.stale != nil && m.stale.timer != nil {
 		m.stale.timer.Stop()
 	}
@@ -140,7 +140,7 @@ func (m *Member) endTimer() {
 
 // learnTerm makes the member know the present Raft term.
 func (m *Member) learnTerm() {
-	m.endTimer()
+	m.stopTimer()
 	m.stale = nil
 }
 

@@ -11,21 +11,21 @@ type rules struct {
 	// Rights are needed for all that a user does. Before, they were not needed for what nested
 	// transactions do, for alarms and compactions, and for leases, except that a user could only
 	// revoke a lease whose keys it may write.
-	fullRights bool
+	fullPermissions bool
 
 	// A put in a transaction needs the right to write every key of its lease, and to read the value
 	// that it returns. A put that is a request of its own always needs both.
-	txnPutRights bool
+	txnPutPermissions bool
 
 	// A watch of all keys from one on needs the right to all of them, not only to the first. Its
 	// refusal has the ID -1 and the exact error.
-	fullWatchRights bool
+	fullWatchPermissions bool
 
 	// While the NOSPACE alarm is on, puts in nested transactions are refused, too.
 	nestedQuota bool
 
 	// While the NOSPACE alarm is on, rights are needed only for reads.
-	alarmEndsRights bool
+	alarmSkipsPermissions bool
 
 	// Reads of keys without their values leave out the lease.
 	keysHaveNoLease bool
@@ -47,12 +47,12 @@ func rulesOf(version string) (rules, error) {
 	}
 	const never = 1 << 30
 	return rules{
-		progressInOrder: since(25, 8, 0, 0),
-		fullRights:      since(42, 28, 9, 0),
-		txnPutRights:    since(44, 30, 11, 0),
-		nestedQuota:     since(never, 33, 14, 1),
-		fullWatchRights: minor > 4,
-		alarmEndsRights: minor < 6,
-		keysHaveNoLease: since(never, never, never, 0),
+		progressInOrder:       since(25, 8, 0, 0),
+		fullPermissions:       since(42, 28, 9, 0),
+		txnPutPermissions:     since(44, 30, 11, 0),
+		nestedQuota:           since(never, 33, 14, 1),
+		fullWatchPermissions:  minor > 4,
+		alarmSkipsPermissions: minor < 6,
+		keysHaveNoLease:       since(never, never, never, 0),
 	}, nil
 }

@@ -52,7 +52,7 @@ func TestWatch_LagAndRestore(t *testing.T) {
 		hold(t, other, "a")
 		hold(t, other, "a")
 		synctest.Wait()
-		require.Empty(t, received, "the member does not know the changes yet")
+		require.Empty(t, received, "the member has not applied the changes yet")
 		m.Lag(false)
 		events := (<-received).Events
 		require.Len(t, events, 2)

@@ -26,13 +26,13 @@ func (c *Cluster) mayDo(by sender, r *pb.TxnRequest) error {
 func (c *Cluster) mayDoOp(by sender, op *pb.RequestOp) error {
 	switch op := op.Request.(type) {
 	case *pb.RequestOp_RequestTxn:
-		if c.rules.fullRights {
+		if c.rules.fullPermissions {
 			return c.mayDo(by, op.RequestTxn)
 		}
 	case *pb.RequestOp_RequestRange:
 		return by.mayRead(op.RequestRange.Key, op.RequestRange.RangeEnd)
 	case *pb.RequestOp_RequestPut:
-		if c.rules.txnPutRights {
+		if c.rules.txnPutPermissions {
 			return c.mayPut(by, op.RequestPut)
 		}
 		return by.mayWrite(op.RequestPut.Key, nil)
