@@ -17,20 +17,21 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
-// A command is one of the words that may come first on the command line.
+// A command is a subcommand, such as run or list.
 type command struct {
 	name, synopsis string
-	brief          string // the synopsis without flags, if there are many
+	brief          string // a shorter synopsis for the overview, if the command has many flags
 	summary        string
 	examples       string
 	description    string
 	offline        bool // the command does not connect to etcd
 
-	// failed replaces any error, given the program's arguments. It may be nil.
+	// failed, if non-nil, converts any error into the one to report. args are the program's
+	// arguments.
 	failed func(args []string, err error) error
 
-	// setUp adds the command's own flags. It returns the function that runs the command with the
-	// arguments after them.
+	// setUp defines the command's flags, and returns the function that runs the command with the
+	// remaining arguments.
 	setUp func(*invocation) func(args []string) error
 }
 
@@ -56,7 +57,7 @@ func find(name string) (command, error) {
 	return command{}, exit.Usagef("unknown command %q; did you mean locker %s?", name, strings.Join(matches, " or locker "))
 }
 
-// synonyms maps subcommands of other tools to the ones to suggest. They are not aliases.
+// synonyms maps other tools' subcommands to the ones to suggest instead. They are not aliases.
 var synonyms = map[string][]string{
 	"lock": {"run"}, "acquire": {"run"}, "exec": {"run"},
 	"ls": {"list"}, "ps": {"list"}, "locks": {"list"},
@@ -65,13 +66,13 @@ var synonyms = map[string][]string{
 	"unlock": {"release"}, "rm": {"release"}, "del": {"release"}, "delete": {"release"},
 }
 
-// An invocation is a command with its flags.
+// An invocation is a command together with its flags and connection settings.
 type invocation struct {
 	command
 	*connect.Settings
 	own  *flag.FlagSet
 	do   func(args []string) error
-	args []string // everything after the name of the command
+	args []string // all arguments after the command's name
 }
 
 func (c command) prepare(conn *connect.Settings) *invocation {
@@ -80,7 +81,7 @@ func (c command) prepare(conn *connect.Settings) *invocation {
 	return in
 }
 
-// run parses the arguments after the name of the command, and runs it.
+// run parses the arguments after the command's name and runs the command.
 func (in *invocation) run(args []string) error {
 	in.args = args
 	all := cli.NewFlagSet()
@@ -88,7 +89,8 @@ func (in *invocation) run(args []string) error {
 		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })
 	}
 	rest, err := in.parseFlags(all, args)
-	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") { // -h may be the value of a variable
+	// The -h may be a lock name from a shell variable, so fail instead of showing the help.
+	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") {
 		return exit.Usagef("-h is a flag, so nothing was done; put -- before a name that starts with a dash")
 	}
 	if err != nil {
@@ -112,7 +114,7 @@ func (in *invocation) parseFlags(flags *flag.FlagSet, args []string) (rest []str
 	return rest, err
 }
 
-// withName connects to etcd, and calls f with the only argument, the name of a lock.
+// withName connects to etcd and calls f with the only argument, which is a lock name.
 func (in *invocation) withName(args []string, f func(c *connect.Conn, name string) error) error {
 	if len(args) > 1 && strings.HasPrefix(args[1], "-") {
 		return exit.Usagef("locker %s takes one name; %q is an unknown flag, or a flag placed after --; see locker %[1]s -h", in.name, cli.WithoutValue(args[1]))
@@ -140,7 +142,7 @@ func help(args []string) error {
 	return err
 }
 
-// help shows how to use a command: examples and flags first.
+// help prints the command's help, with the examples and flags before the description.
 func (in *invocation) help(w io.Writer) {
 	fmt.Fprintf(w, "NAME\n  locker %s - %s\n\nSYNOPSIS\n  %s\n", in.name, in.summary, strings.TrimSpace("locker "+in.name+" "+in.synopsis))
 	if in.examples != "" {
@@ -148,12 +150,13 @@ func (in *invocation) help(w io.Writer) {
 	}
 	printFlags(w, "OPTIONS", in.own)
 	if !in.offline {
-		printFlags(w, "CONNECTION", new(connect.Settings).Flags()) // with the defaults, and not with a password from the environment
+		// Use fresh settings, so that the help shows the defaults and never the user's password.
+		printFlags(w, "CONNECTION", new(connect.Settings).Flags())
 	}
 	fmt.Fprintf(w, "\nDESCRIPTION\n%s\n", indented(in.description))
 }
 
-// printFlags prints a line for each flag. A flag without a text is another name of one that has it.
+// printFlags prints one line per flag. It skips flags without a usage string, which are aliases.
 func printFlags(w io.Writer, title string, flags *flag.FlagSet) {
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	flags.VisitAll(func(f *flag.Flag) {
@@ -173,7 +176,7 @@ func printFlags(w io.Writer, title string, flags *flag.FlagSet) {
 	table.Flush()
 }
 
-// overview is the help of the whole program.
+// overview prints the top-level help.
 func overview(w io.Writer) {
 	fmt.Fprint(w, "NAME\n  locker - run commands under distributed locks on etcd\n\nSYNOPSIS\n")
 	for _, c := range commands() {

@@ -11,7 +11,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
-// stubbed prepares a subcommand, and replaces its action with do.
+// stubbed prepares a subcommand and replaces its action with do.
 func stubbed(t *testing.T, name string, do func(args []string) error) *invocation {
 	t.Helper()
 	c, err := find(name)

@@ -11,7 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
-// completionCommand is a function, because a variable would depend on itself through commands.
+// completionCommand is a function because a variable would create an initialization cycle through
+// [commands].
 func completionCommand() command {
 	return command{
 		name: "completion", offline: true, synopsis: "bash | zsh | fish",
@@ -35,8 +36,8 @@ to run.`,
 	}
 }
 
-// printWords prints the words that may follow a command, each with its meaning. The scripts of all
-// shells call it.
+// printWords prints the words that may follow the named command, each with a description. The
+// completion scripts of all shells call it through `locker completion words`.
 func printWords(w io.Writer, name, current string) error {
 	dash := "-"
 	if strings.HasPrefix(current, "--") {
@@ -50,7 +51,8 @@ func printWords(w io.Writer, name, current string) error {
 	switch {
 	case name == "completion":
 		fmt.Fprintln(w, "bash\nzsh\nfish")
-	case err != nil: // after locker, or after locker help
+	// The cursor follows "locker" or "locker help", so offer the commands.
+	case err != nil:
 		for _, c := range commands() {
 			fmt.Fprintf(w, "%s\t%s\n", c.name, c.summary)
 		}
@@ -67,8 +69,8 @@ func printWords(w io.Writer, name, current string) error {
 	return nil
 }
 
-// bashScript uses the completion of the command to run if the package bash-completion is there.
-// Otherwise it completes the names of commands and files.
+// bashScript delegates the words after -- to the bash-completion package if it is loaded, and
+// otherwise completes them as command and file names.
 const bashScript = `_locker() {
   local IFS=$' \t\n' i current=${COMP_WORDS[COMP_CWORD]}
   for ((i = 2; i < COMP_CWORD; i++)); do

@@ -35,7 +35,8 @@ Exits with status 1 if the lock is not held.`,
 }
 
 func get(c *connect.Conn, name string, asJSON bool) error {
-	if base, _ := keys.JobOf(name); name == keys.Tick(base) && !asJSON && terminal.Is(os.Stdout) { // people read local times
+	// On a terminal, show a job's tick in local time instead of as stored.
+	if base, _ := keys.JobOf(name); name == keys.Tick(base) && !asJSON && terminal.Is(os.Stdout) {
 		if j, err := state.Job(context.Background(), c, base); err == nil && !j.Tick.IsZero() {
 			text := job.ShowTick(j.Tick)
 			if j.Success.Tick.Equal(j.Tick) && !j.Success.Ended.IsZero() {

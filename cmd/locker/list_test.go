@@ -14,8 +14,8 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// The table shows who works under a lock, whatever the keys of a readers/writer lock are at that
-// moment.
+// The table shows the effective holders of a read-write lock, whatever transitional state its keys
+// are in.
 func TestListTable(t *testing.T) {
 	door := func(value string, token int64, waiters ...string) keys.Holder {
 		h := keys.Holder{Name: "c/.rw/door", Value: value, Token: token, Lease: token}
@@ -50,15 +50,16 @@ func TestListTable(t *testing.T) {
 			require.NoError(t, listTable(&table, state.AsShown(test.held), nil))
 			var lines []string
 			for line := range strings.Lines(table.String()) {
-				lines = append(lines, strings.ReplaceAll(strings.Join(strings.Fields(line), " "), strings.Repeat("0", 15), "")) // of the leases
+				// Collapse the padding, and strip the leading zeros of lease IDs.
+				lines = append(lines, strings.ReplaceAll(strings.Join(strings.Fields(line), " "), strings.Repeat("0", 15), ""))
 			}
 			require.Equal(t, test.want, strings.Join(lines[1:], "|"))
 		})
 	}
 }
 
-// Long after its lease was last renewed, a detached lock is listed with its expiry, not as silent.
-// The JSON of other locks has no new fields and costs no requests.
+// Long after its lease was last renewed, a detached lock is listed with its expiry, not as
+// unresponsive. The JSON for other locks omits the detached fields and costs no extra requests.
 func TestList_Detached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)

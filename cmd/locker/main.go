@@ -41,8 +41,7 @@ func main() {
 	os.Exit(exit.Report(dispatch(os.Args[1:]), os.Stderr))
 }
 
-// dispatch runs the command that the arguments name. Flags of the connection may come before it as
-// well as after.
+// dispatch runs the command that args name. Connection flags may come before or after the command.
 func dispatch(args []string) error {
 	if len(args) > 0 {
 		switch args[0] {
@@ -74,7 +73,9 @@ func dispatch(args []string) error {
 	}
 	in := c.prepare(&conn)
 	do := in.do
-	in.do = func(args []string) error { // after the flags: a wrong variable must not prevent the help, or override a right flag
+	// Read the environment only after parsing the flags, so that an invalid variable can neither
+	// prevent -h from working nor override a valid flag.
+	in.do = func(args []string) error {
 		if !in.offline {
 			if err := conn.Complete(); err != nil {
 				return err
@@ -96,7 +97,7 @@ func intended(args []string) command {
 	return command{}
 }
 
-// fail returns the error as the command reports it.
+// fail passes a non-nil err through the command's failed hook, if it has one.
 func (c command) fail(args []string, err error) error {
 	if err == nil || c.failed == nil {
 		return err
@@ -104,8 +105,8 @@ func (c command) fail(args []string, err error) error {
 	return c.failed(args, err)
 }
 
-// helpOr shows the help if a flag requests it, and returns any other error of the command line.
-// command is the one that shows the same help.
+// helpOr calls show if err is a request for help, and otherwise returns err as a usage error.
+// command is the command line that shows the same help.
 func helpOr(err error, command string, show func()) error {
 	if !errors.Is(err, flag.ErrHelp) {
 		return exit.Usagef("%v; see %s", err, command)

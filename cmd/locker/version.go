@@ -16,7 +16,7 @@ Prints the version of locker and the Go version it was built with.`,
 			if len(args) > 0 {
 				return exit.Usagef("locker version takes no arguments")
 			}
-			info, _ := debug.ReadBuildInfo() // each program that is built in a module has it
+			info, _ := debug.ReadBuildInfo() // always available in a module build
 			_, err := fmt.Println("locker", info.Main.Version, info.GoVersion)
 			return err
 		}

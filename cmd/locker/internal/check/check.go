@@ -1,5 +1,5 @@
-// Package check judges jobs by their records, and formats the result for Nagios or Prometheus. It
-// sends no requests.
+// Package check evaluates job records and formats the result for Nagios or Prometheus. It sends no
+// requests.
 package check
 
 import (
@@ -31,16 +31,17 @@ const (
 	// defaultWithin is the shortest default limit, which suits a daily job.
 	defaultWithin = 24*time.Hour + grace
 
-	// The line must fit the 1,024 bytes that NRPE 2 transmits. So it describes at most maxShown
-	// jobs and cuts names and values at maxText bytes.
+	// The status line must fit in the 1,024 bytes that NRPE 2 transmits, so it describes at most
+	// maxShown jobs, and names and values are truncated to maxText bytes.
 	maxShown = 3
 	maxText  = 80
 	maxLine  = 1000
 )
 
-// Jobs returns the worst status among the jobs, and describes those that need attention. within is
-// 0 for the default. holderOf returns who holds a job's lock; it is called only for late jobs that
-// are shown, because a hung run keeps all other hosts from the job.
+// Jobs returns the worst status among the jobs, and describes those that need attention. A within
+// of 0 selects the default limit. holderOf returns who holds a job's lock, which matters because a
+// hung run keeps all other hosts from running the job. It is called only for jobs that are
+// described and not OK.
 func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job string) string) (Status, string) {
 	type finding struct {
 		name   string
@@ -117,7 +118,8 @@ func judge(j job.Job, now time.Time, within time.Duration) (status Status, text 
 	return status, text
 }
 
-// missingPermission names the first key of a job's record that the user may not read.
+// missingPermission describes the first key of a job's record that the user may not read, and how
+// that affects the result.
 func missingPermission(j job.Job) string {
 	key := keys.OfJob(j.Name)[keys.RecordKeys-j.Denied]
 	effect := "failures are not shown"
@@ -127,14 +129,14 @@ func missingPermission(j job.Job) string {
 	return fmt.Sprintf("no permission to read %s, so %s; grant access to the prefix %s", show.Text(key), effect, show.Text(keys.Tick(j.Name)))
 }
 
-// Line returns the line that the plugin prints. Nagios would take anything after a vertical bar for
-// performance data.
+// Line returns the status line that the plugin prints. It escapes vertical bars, because Nagios
+// treats anything after one as performance data.
 func Line(status Status, text string) string {
 	word := map[Status]string{OK: "OK", Critical: "CRITICAL", Unknown: "UNKNOWN"}[status]
 	return shorten(word+": "+strings.NewReplacer("|", `\x7c`, "\n", " ").Replace(text), maxLine)
 }
 
-// shorten cuts a text to at most limit bytes, at the end of a character.
+// shorten truncates text to at most limit bytes, without splitting a character.
 func shorten(text string, limit int) string {
 	if len(text) <= limit {
 		return text

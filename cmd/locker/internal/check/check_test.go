@@ -44,7 +44,7 @@ func TestJobs_One(t *testing.T) {
 	started := keys.Record{Tick: day, Next: now.Add(time.Hour)}
 	for want, record := range map[string]keys.Record{
 		"OK: db last succeeded 23h ago, at 2026-01-31 02:31 by db-2:47":                                       ended(day.Add(151 * time.Minute)),
-		"OK: db last succeeded 0s ago, at 2026-02-01 02:21 by db-2:47":                                        ended(now.Add(time.Minute)), // by another clock
+		"OK: db last succeeded 0s ago, at 2026-02-01 02:21 by db-2:47":                                        ended(now.Add(time.Minute)), // clock skew
 		"CRITICAL: db is late: last succeeded 27h ago, at 2026-01-30 23:20 by db-2:47":                        ended(now.Add(-27 * time.Hour)),
 		"UNKNOWN: db last succeeded at 2027-02-01 02:20 by db-2:47, which is in the future; check the clocks": ended(now.AddDate(1, 0, 0)),
 		"CRITICAL: db is late: last succeeded 26h ago, for tick 2026-01-31T00:00:00Z":                         tickOnly(day),
@@ -103,7 +103,7 @@ func TestJobs_Several(t *testing.T) {
 	require.Regexp(t, "^CRITICAL: late has never succeeded.*; number .*; failing ", Line(Jobs(jobs, now, 0, free)))
 }
 
-// The line stays short, and the number of reads small, however many jobs are late.
+// However many jobs are late, the line stays short and only a few holders are read.
 func TestJobs_ManyLate(t *testing.T) {
 	for _, long := range []string{"", strings.Repeat("é", 5000), strings.Repeat("\x00|", 5000)} {
 		jobs := []job.Job{{Name: "good", Record: ended(now)}}

@@ -19,7 +19,8 @@ func Metrics(jobs []job.Job) string {
 	var text strings.Builder
 	text.WriteString("# HELP " + name + " Unix time of the job's last successful run, or 0 if unknown.\n# TYPE " + name + " gauge\n")
 	for _, j := range jobs {
-		if j.Denied > 1 { // a comment, because cron would mail standard error after every run
+		// Warn in a comment, because cron would mail standard error after every run.
+		if j.Denied > 1 {
 			text.WriteString("# " + missingPermission(j) + "\n")
 		}
 		end := j.End()

@@ -10,7 +10,8 @@ import (
 )
 
 // A Duration is a flag that accepts the syntax of [time.ParseDuration], optionally preceded by
-// weeks and days as in 1w2d12h, or a number of seconds as etcdctl and flock do. A day is 24 hours.
+// weeks and days as in 1w2d12h. Like etcdctl and flock, it also accepts a number of seconds. A day
+// is 24 hours.
 type Duration time.Duration
 
 func (s Duration) String() string {

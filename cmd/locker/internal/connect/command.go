@@ -9,9 +9,9 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 )
 
-// Command returns a command line for a person to paste, such as "locker list -endpoints a:1 NAME".
-// It spells out the cluster, because the shell that runs it may have another default, but it never
-// contains the password. subcommand may include flags.
+// Command returns a command line for a user to paste, such as "locker list -endpoints a:1 NAME". It
+// includes the connection flags, because the shell that runs it may default to another cluster, but
+// it never contains the password. subcommand may include flags.
 func (c *Settings) Command(subcommand, name string) string {
 	words := []string{"locker", subcommand, "-endpoints", show.Word(cmp.Or(string(c.endpoints), defaultEndpoints))}
 	for _, file := range [][2]string{{"-cacert", c.cacert}, {"-cert", c.cert}, {"-key", c.key}} {
@@ -34,9 +34,10 @@ func (c *Settings) Command(subcommand, name string) string {
 	return strings.Join(append(words, show.Word(name)), " ")
 }
 
-// credentials returns the user and the password to log in with. A user who is named without a
-// password, as in [Settings.Command], gets the one that ETCDCTL_USER has for that user, or that the
-// configuration file has for that user on the same endpoints.
+// credentials returns the user and password to authenticate with. If the user was given without a
+// password, as in the output of [Settings.Command], the password comes from ETCDCTL_USER if that
+// variable names the same user, or else from the configuration file if the file names the same user
+// and endpoints.
 func (c *Settings) credentials() (user, password string) {
 	if user, password = splitUser(c.user, c.password); user == "" || password != "" {
 		return user, password

@@ -11,7 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
 )
 
-// resolve returns the settings and the remaining arguments of a command line.
+// resolve returns the settings and the remaining arguments for a command line, environment and
+// configuration file.
 func resolve(t *testing.T, args []string, env map[string]string, file string) (*Settings, []string) {
 	path := filepath.Join(t.TempDir(), "locker.conf")
 	require.NoError(t, os.WriteFile(path, []byte(file), 0o600))
@@ -26,15 +27,16 @@ func resolve(t *testing.T, args []string, env map[string]string, file string) (*
 	return c, flags.Args()
 }
 
-// A printed command addresses the same cluster wherever it is pasted, and has no password. Pasted
-// where it was printed, it logs in as before unless the password was on the command line.
+// A printed command addresses the same cluster wherever it is pasted, and contains no password. In
+// the original environment it also authenticates as before, unless the password was given on the
+// command line.
 func TestCommand(t *testing.T) {
 	const production = "ETCDCTL_ENDPOINTS=production:1\nETCDCTL_USER=ops:production-secret"
 	for what, test := range map[string]struct {
 		args     string
 		env      map[string]string
 		file     string
-		password string // of the pasted command
+		password string // the password that the pasted command uses
 	}{
 		"the default":           {},
 		"a flag":                {args: "-endpoints staging:1,[::1]:2", file: production},

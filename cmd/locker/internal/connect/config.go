@@ -12,19 +12,19 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
-// The file that names the cluster for all users of a host. Packages bring it.
+// The configuration file selects the cluster for all users of a host. The OS packages install it.
 const (
 	configFile     = "/etc/locker.conf"
-	configVariable = "LOCKER_CONFIG" // names another file
+	configVariable = "LOCKER_CONFIG" // overrides configFile
 )
 
-// A config has the variables in a file.
+// A config holds the variables that a configuration file sets.
 type config struct {
 	path      string
 	variables map[string]string
 }
 
-// readConfig reads the file. If there is none, it returns no variables.
+// readConfig reads the configuration file. It is not an error for the default file to be missing.
 func readConfig() (c config, err error) {
 	c.path = cmp.Or(os.Getenv(configVariable), configFile)
 	file, err := os.Open(c.path)

@@ -31,12 +31,14 @@ func parseConfig(text string) (assignments []assignment, err error) {
 	number := 0
 	for line := range strings.Lines(text) {
 		number++
-		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff")) // on any line, since files get concatenated
+		// Any line may start with a byte order mark, because files get concatenated.
+		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff"))
 		if line == "" || line[0] == '#' || exportLine.MatchString(line) {
 			continue
 		}
 		match := assignmentLine.FindStringSubmatch(line)
-		if match == nil || match[2] == "=" { // a line that ends in == may be a base64 password
+		// A line that ends in == may be a base64 password, which must not be printed as a name.
+		if match == nil || match[2] == "=" {
 			return nil, fmt.Errorf("line %d is not of the form NAME=VALUE", number)
 		}
 		value, ok := parseValue(match[2])
@@ -66,7 +68,8 @@ func parseValue(text string) (value string, ok bool) {
 	return "", false
 }
 
-// unquote returns the text of a value. ok is false if the value needs other quotes.
+// unquote removes the shell quoting from a value. ok is false if the value is malformed, or if a
+// shell would expand it.
 func unquote(value string) (text string, ok bool) {
 	if value == "" || show.IsWord(value) {
 		return value, true
@@ -79,7 +82,7 @@ func unquote(value string) (text string, ok bool) {
 	if quote == '\'' {
 		return value, !strings.Contains(value, "'")
 	}
-	const special = "\"\\$`" // a backslash before any other character is an ordinary one
+	const special = "\"\\$`" // a backslash before any other character is literal
 	var b strings.Builder
 	for i := 0; i < len(value); i++ {
 		if value[i] == '\\' && i+1 < len(value) && strings.IndexByte(special, value[i+1]) >= 0 {

@@ -11,8 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
-// A flag overrides its variable, and both override the file, even if they are wrong. The password
-// of the file goes only to the endpoints of the file.
+// A flag overrides its environment variable, and both override the file, even if the overridden
+// value is invalid. The file's password is sent only to the file's endpoints.
 func TestConnection_Order(t *testing.T) {
 	for what, test := range map[string]struct {
 		args []string
@@ -54,7 +54,7 @@ func TestConnection_Order(t *testing.T) {
 	}
 }
 
-// A password in the file is for those who may read it.
+// A file that contains a password must not be world-readable.
 func TestReadConfig_Permissions(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "locker.conf")
 	t.Setenv(configVariable, path)

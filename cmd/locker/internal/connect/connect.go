@@ -18,7 +18,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
-// ReadTTL is the TTL for commands that take no lock.
+// ReadTTL is the TTL that commands pass to [Settings.Connect] if they acquire no locks.
 const ReadTTL = 0
 
 // A Conn is an open connection to etcd.
@@ -28,10 +28,10 @@ type Conn struct {
 	Etcd  *etcd.Client // the resilient client inside Locks, so every request survives one bad member
 }
 
-// NewConn returns a Conn that uses locks.
+// NewConn returns a [Conn] that wraps an existing client.
 func (c *Settings) NewConn(locks locker.Client) *Conn { return &Conn{c, locks, etcd.Inside(locks)} }
 
-// Connect opens a connection that lasts until ctx is done. The caller must close it before that.
+// Connect opens a connection that lasts until ctx is done. The caller must close it before then.
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
 	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
 	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout))}
@@ -48,13 +48,14 @@ func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error
 	}
 	locks, err := locker.NewFromConfig(ctx, config, int64(ttl.Seconds()), c.options()...)
 	if err != nil {
-		return nil, c.Explain(cmp.Or(errors.Unwrap(err), err)) // Explain names the endpoints
+		// Unwrap the error, because Explain adds the endpoints itself.
+		return nil, c.Explain(cmp.Or(errors.Unwrap(err), err))
 	}
 	return c.NewConn(locks), nil
 }
 
-// options returns the options of the client. With LOCKER_DEBUG=1 it logs to standard error, because
-// standard output belongs to the command.
+// options returns the client options. With LOCKER_DEBUG=1, the client logs to standard error,
+// because standard output belongs to the command.
 func (c *Settings) options() []locker.Option {
 	options := []locker.Option{locker.WithTimeout(time.Duration(c.Timeout))}
 	if os.Getenv("LOCKER_DEBUG") == "1" {
@@ -63,10 +64,11 @@ func (c *Settings) options() []locker.Option {
 	return options
 }
 
-// Close releases all locks, and closes the connection.
+// Close releases all locks and closes the connection.
 func (c *Conn) Close() error { return c.Locks.Close() }
 
-// Explain says what to do about a cluster that does not answer.
+// Explain replaces an error that means etcd is unreachable or unresponsive with one that includes
+// troubleshooting advice. It returns other errors unchanged.
 func (c *Settings) Explain(err error) error {
 	status := exit.StatusOf(err)
 	if status != exit.Unreachable && !(status == exit.Other && errors.Is(err, context.DeadlineExceeded)) {

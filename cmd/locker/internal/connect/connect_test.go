@@ -13,8 +13,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
-// Without endpoints the command tries the default address. If etcd does not answer there, the error
-// says how to start one.
+// With no endpoints configured, the CLI tries the default address. If etcd doesn't respond there,
+// the error explains how to start one.
 func TestExplain_NoEndpoints(t *testing.T) {
 	timeout := fmt.Errorf("connect: %w", context.DeadlineExceeded)
 	err := new(Settings).Explain(timeout)

@@ -15,27 +15,28 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
-// Settings has the settings for the connection to etcd. Their flags and variables are those of
-// etcdctl.
+// Settings holds the settings for connecting to etcd. Its flags and environment variables are the
+// same as etcdctl's.
 type Settings struct {
 	endpoints                         endpoints
 	cacert, cert, key, user, password string
 	insecure, skipVerify              bool
 	DialTimeout, Timeout              cli.Duration
 
-	given map[string]bool // the flags that have a value from the command line, a variable or the file
-	file  string          // names the endpoints; "" if a flag or a variable does, or none
+	given map[string]bool // flags set by the command line, a variable or the file
+	file  string          // path of the configuration file, if it set the endpoints
 }
 
 const defaultEndpoints = "127.0.0.1:2379"
 
-// endpoints is a flag with the addresses of members, separated by commas.
+// endpoints is a flag that holds a comma-separated list of member addresses.
 type endpoints string
 
 func (e *endpoints) String() string { return string(*e) }
 
 func (e *endpoints) Set(text string) error {
-	all := strings.Split(strings.TrimSuffix(strings.TrimSpace(text), ","), ",") // etcdctl ignores a comma at the end
+	// Like etcdctl, ignore a trailing comma.
+	all := strings.Split(strings.TrimSuffix(strings.TrimSpace(text), ","), ",")
 	for i := range all {
 		var err error
 		if all[i], err = parseEndpoint(strings.TrimSpace(all[i])); err != nil {
@@ -70,13 +71,15 @@ func parseEndpoint(endpoint string) (string, error) {
 	if err != nil || port == "" {
 		return "", fmt.Errorf("%q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
 	}
-	if !hasScheme { // the client ignores the path of a URL, but would take this one for part of the port
+	// Drop the path. The client ignores the path of a URL, but without a scheme it would treat the
+	// path as part of the port.
+	if !hasScheme {
 		return address, nil
 	}
 	return endpoint, nil
 }
 
-// Flags returns flags that set c. Their defaults are its present values.
+// Flags returns flags that set c. Their defaults are c's current values.
 func (c *Settings) Flags() *flag.FlagSet {
 	if c.given == nil {
 		*c = Settings{insecure: true, DialTimeout: cli.Duration(2 * time.Second), Timeout: cli.Duration(5 * time.Second), given: map[string]bool{}}
@@ -96,9 +99,10 @@ func (c *Settings) Flags() *flag.FlagSet {
 	return f
 }
 
-// Complete sets the flags that the command line leaves out, from the variables of etcdctl. If no
-// endpoints were given, it also sets them from the file. Otherwise the file does not count: it may
-// belong to another cluster, which must not get the password.
+// Complete fills in the flags that the command line omits from etcdctl's environment variables. If
+// the endpoints are still unset, it also reads the configuration file. The file is ignored when the
+// endpoints come from elsewhere, because it may describe another cluster, and its password must not
+// be sent to this one.
 func (c *Settings) Complete() error {
 	if err := c.setFrom(os.Getenv, ""); err != nil || c.given["endpoints"] {
 		return err
@@ -107,7 +111,7 @@ func (c *Settings) Complete() error {
 	if err != nil {
 		return err
 	}
-	if c.given["user"] { // the password in the file is another user's
+	if c.given["user"] { // the file's password belongs to another user
 		delete(file.variables, "ETCDCTL_PASSWORD")
 	}
 	if err = c.setFrom(func(name string) string { return file.variables[name] }, file.path+": "); c.given["endpoints"] {

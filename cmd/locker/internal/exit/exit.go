@@ -15,49 +15,49 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// The exit statuses that are not those of a command that was run. Those of 64 and more are from
-// sysexits.h.
+// These are locker's own exit statuses, as opposed to those it passes on from a command. Statuses
+// 64 to 77 come from sysexits.h.
 const (
 	NotFound     = 1   // get, release: the lock is free
-	Usage        = 64  // the command line is wrong
-	Unreachable  = 69  // etcd does not answer
-	Other        = 70  // anything else
-	Lost         = 74  // the lock was lost or about to be lost, and the command was ended, or did not begin
+	Usage        = 64  // invalid command line or configuration
+	Unreachable  = 69  // etcd is unreachable or not responding
+	Other        = 70  // any other error
+	Lost         = 74  // the lock was lost or nearly lost; the command was killed or never started
 	Denied       = 75  // another client holds the lock
-	NoPermission = 77  // etcd refuses the user
+	NoPermission = 77  // authentication failed or permission was denied
 	NotRun       = 126 // the command cannot be executed, as in a shell
 	NoCommand    = 127 // the command was not found, as in a shell
-	Signal       = 128 // plus the number of the signal that ended the command, or the wait for the lock
+	Signal       = 128 // plus the number of the signal that killed the command or aborted the wait
 )
 
-// A Failure is an error with an exit status. If it has no text, nothing is printed.
+// A Failure is an error with an exit status. If Text is empty, nothing is printed.
 type Failure struct {
 	Status int
 	Text   string
 
-	Transient bool // another attempt may succeed
+	Transient bool // a retry may succeed
 }
 
 func (f Failure) Error() string { return f.Text }
 
-// BySignal is the error of a run if a signal has ended the command, or the wait for the lock. It
-// differs from a command that exits with the same status by itself.
+// BySignal is returned when a signal terminated the command or interrupted the wait for the lock.
+// It distinguishes that case from a command that exits with status 128+N by itself.
 type BySignal syscall.Signal
 
 func (BySignal) Error() string { return "" }
 
-// Urgent reports whether a signal asks a command to end. While the command runs, SIGHUP may only
-// ask it to read its configuration again.
+// Urgent reports whether a signal is a request to exit. SIGHUP doesn't count while the command is
+// running, because it may only be asking the command to reload its configuration.
 func Urgent(s os.Signal, running bool) bool {
 	return s == syscall.SIGHUP && !running || slices.Contains([]os.Signal{syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT}, s)
 }
 
-// Usagef returns a Failure for a wrong command line.
+// Usagef returns a [Failure] for an invalid command line or configuration.
 func Usagef(format string, args ...any) error {
 	return Failure{Status: Usage, Text: fmt.Sprintf(format, args...)}
 }
 
-// Report prints an error, and returns its exit status.
+// Report prints err to w and returns its exit status.
 func Report(err error, w io.Writer) int {
 	if err == nil {
 		return 0
@@ -68,7 +68,7 @@ func Report(err error, w io.Writer) int {
 	return StatusOf(err)
 }
 
-// Advice says what to do if etcd refuses a request.
+// Advice returns a hint to append to an authentication or permission error, or "" if there is none.
 func Advice(err error) string {
 	switch {
 	case errors.Is(err, rpctypes.ErrUserEmpty):

@@ -9,7 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// If etcd refuses a user, the error says what is missing.
+// If etcd rejects a user, the error explains what is missing.
 func TestReport_Rejected(t *testing.T) {
 	for advice, rejection := range map[string]error{"ETCDCTL_USER": rpctypes.ErrUserEmpty, "operations.md#authentication-and-rbac": rpctypes.ErrPermissionDenied} {
 		var printed strings.Builder

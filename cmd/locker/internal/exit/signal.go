@@ -7,13 +7,13 @@ import (
 	"time"
 )
 
-// DelaySignals gives the program time to clean up after SIGINT, SIGTERM or SIGHUP, which close
-// interrupted. The signal then kills the program as usual, when it calls done or after grace. If no
-// signal arrived, done just restores the default handling.
+// DelaySignals gives the program time to clean up after SIGINT, SIGTERM or SIGHUP. The signal
+// closes interrupted, and then kills the program as usual once the program calls done or grace has
+// elapsed. If no signal arrived, done just restores the default handling.
 func DelaySignals(grace time.Duration) (interrupted <-chan struct{}, done func()) {
 	signals := make(chan os.Signal, 1)
 	for _, s := range []os.Signal{syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP} {
-		if !signal.Ignored(s) { // as under nohup
+		if !signal.Ignored(s) { // keep ignoring it, as under nohup
 			signal.Notify(signals, s)
 		}
 	}
@@ -39,7 +39,8 @@ func DelaySignals(grace time.Duration) (interrupted <-chan struct{}, done func()
 	}
 }
 
-// raise kills this program with a signal, or exits with its status where that isn't possible.
+// raise kills this process with a signal. Where that isn't possible, it exits with the signal's
+// exit status.
 func raise(s syscall.Signal) {
 	if self, err := os.FindProcess(os.Getpid()); err == nil && self.Signal(s) == nil {
 		time.Sleep(time.Second) // delivery is asynchronous

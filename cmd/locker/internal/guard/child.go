@@ -20,30 +20,32 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 )
 
-// A child is the command, as its guard sees it. The command has a process group of its own.
+// A child is the guard's view of the command, which runs in its own process group.
 type child struct {
-	group   int           // also the process of the command
-	run     int           // the process group of `locker run`
-	running bool          // the command has not ended
-	result  error         // how the command has ended; nil for exit status 0
-	stopped unix.Signal   // by which the command was stopped, until it is resumed
-	killed  time.Duration // when the descendants were killed first; 0 if they were not
-	warned  bool          // warn has written its message
+	group   int           // the command's process group ID, which is also its PID
+	run     int           // the process group ID of `locker run`
+	running bool          // the command has not exited
+	result  error         // how the command exited; nil for exit status 0
+	stopped unix.Signal   // the signal that stopped the command; 0 once it is resumed
+	killed  time.Duration // when the descendants were first sent SIGKILL, or 0
+	warned  bool          // warn has printed its message
 
-	settings *unix.Termios // of the terminal when the command got it; nil if they need not be restored
+	settings *unix.Termios // the terminal's original settings; nil if they need not be restored
 }
 
-// startChild starts a command.
+// startChild starts the command.
 func startChild(argv []string) (*child, error) {
 	run := strconv.Itoa(os.Getppid())
 	group, _ := unix.Getpgid(os.Getppid())
-	// If the output goes to a pager, that needs the terminal. The command still gets it when it
-	// reads there: see resume.
+	// Put the command in the foreground only if both its input and output are the terminal, because
+	// a pager that reads its output needs the terminal. The command still gets the terminal if it
+	// tries to read from it; see resume.
 	front := terminal.ForegroundOf(0) == group && terminal.ForegroundOf(1) == group
 	attr := &syscall.SysProcAttr{Setpgid: true, Foreground: front}
 	proc.SetParentDeathSignal(attr, unix.SIGKILL)
 	c := &child{run: group, running: true, settings: terminal.SettingsUnder(group)}
-	start := func(path string, argv []string) (err error) { // reap does what os/exec cannot: it also sees stops
+	// Avoid os/exec, whose Wait doesn't report stopped processes as reap does.
+	start := func(path string, argv []string) (err error) {
 		c.group, err = syscall.ForkExec(path, argv, &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
 		return err
 	}
@@ -55,12 +57,15 @@ func startChild(argv []string) (*child, error) {
 		argv = append([]string{program, proc.GateArg, run}, argv...)
 	}
 	err := execute(argv, start)
-	signal.Ignore(unix.SIGTTOU) // stops processes in the background that write to the terminal, or give it to others
+	// SIGTTOU would stop the guard, a background process, when it writes to the terminal or changes
+	// the foreground group.
+	signal.Ignore(unix.SIGTTOU)
 	return c, err
 }
 
-// reap takes note of all children that have ended or stopped. It reports whether none is left. Then
-// there is no other descendant either, because the guard adopts them.
+// reap collects the status of every child that has exited or stopped, and reports whether no
+// children remain. In that case no other descendants remain either, because the guard adopts
+// orphans.
 func (c *child) reap() (none bool) {
 	for {
 		var w unix.WaitStatus
@@ -85,8 +90,8 @@ func (c *child) reap() (none bool) {
 	}
 }
 
-// pass sends a signal to the process group of the command. It also sends SIGCONT, because a stopped
-// process would not notice.
+// pass sends a signal to the command's process group, followed by SIGCONT so that stopped processes
+// handle it too.
 func (c *child) pass(s syscall.Signal) {
 	if c.running {
 		unix.Kill(-c.group, s)
@@ -102,8 +107,9 @@ func (c *child) signalAll(s syscall.Signal) {
 	}
 }
 
-// terminateLeftBehind sends SIGTERM to what the command has left behind, and names it: the script should
-// wait for a job, and a daemon may be a server that was meant to go on.
+// terminateLeftBehind sends SIGTERM to the processes that the command left running, and prints
+// their names with advice. They may be background jobs that the script should have waited for, or
+// daemons that were meant to keep running.
 func (c *child) terminateLeftBehind(jobs bool) {
 	advice := "use -leave-running to keep them"
 	if jobs {
@@ -116,9 +122,9 @@ func (c *child) terminateLeftBehind(jobs bool) {
 	}
 }
 
-// leaveTerminal gives the terminal back to `locker run`. The processes that the command leaves
-// behind may belong to the group in the foreground. A command that was killed, such as a shell or
-// an editor, has not restored the settings of the terminal.
+// leaveTerminal gives the terminal back to `locker run`, even if processes that the command left
+// behind are still in the foreground group. If the command was killed, it also restores the
+// terminal settings, which a shell or an editor had no chance to do.
 func (c *child) leaveTerminal() {
 	if !errors.As(c.result, new(exit.BySignal)) {
 		c.settings = nil
@@ -126,7 +132,7 @@ func (c *child) leaveTerminal() {
 	terminal.TakeBack(c.group, c.run, c.settings)
 }
 
-// warn says once that processes do not end, a second after they were killed.
+// warn prints a warning, once, if processes are still alive a second after SIGKILL.
 func (c *child) warn(now time.Duration) {
 	switch {
 	case c.killed == 0:
@@ -137,15 +143,16 @@ func (c *child) warn(now time.Duration) {
 	}
 }
 
-// resume continues a command that its terminal has stopped. Otherwise the command would hold locks
-// and do nothing.
+// resume continues the command if terminal job control has stopped it, so that it doesn't sit idle
+// while holding the locks.
 func (c *child) resume() {
 	switch c.stopped {
 	case unix.SIGTSTP:
-		go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended) // the terminal may be stopped, too
+		// Don't block, because terminal output may be stopped too.
+		go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended)
 	case unix.SIGTTIN, unix.SIGTTOU:
 		if c.settings = terminal.SettingsUnder(c.run); c.settings == nil {
-			return // the next call may find `locker run` in the foreground
+			return // retry on the next call, when `locker run` may be in the foreground
 		}
 		terminal.SetForeground(c.group)
 	default:

@@ -17,8 +17,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 )
 
-// Executable returns the file of a command. Its error says why the command cannot be executed, as
-// far as that can be known before.
+// Executable returns the path of a command's executable. If it can tell in advance that the command
+// won't start, it returns an error that explains why.
 func Executable(command string) (path string, err error) {
 	if path, err = lookPath(command); err != nil {
 		if strings.ContainsAny(command, " |&;<>$*") {
@@ -39,8 +39,9 @@ func Executable(command string) (path string, err error) {
 	return path, nil
 }
 
-// lookPath finds a command as execvp does, and so flock, env and nohup: also in the working
-// directory if PATH says so, and in the usual folders if there is no PATH.
+// lookPath finds a command the way execvp does, and therefore flock, env and nohup. Unlike
+// [exec.LookPath], it accepts a match in the working directory if PATH includes it, and searches
+// /bin and /usr/bin if PATH is unset.
 func lookPath(command string) (path string, err error) {
 	if _, ok := os.LookupEnv("PATH"); !ok {
 		os.Setenv("PATH", "/bin:/usr/bin")
@@ -52,12 +53,12 @@ func lookPath(command string) (path string, err error) {
 	return path, err
 }
 
-// isText reports whether a file may be a script. As in a shell, a script has no zero byte in its
-// first line.
+// isText reports whether a file may be a script. Like a shell, it checks that the first line has no
+// NUL byte.
 func isText(path string) bool { return !bytes.Contains(firstLine(path), []byte{0}) }
 
-// firstLine returns up to 256 bytes, the limit of Linux for the line with the interpreter. It
-// returns nothing if the file is not readable.
+// firstLine returns the first line of a file, up to 256 bytes, which is Linux's limit for a #!
+// line. It returns nil if the file is not readable.
 func firstLine(path string) []byte {
 	file, err := os.Open(path)
 	if err != nil {
@@ -69,8 +70,8 @@ func firstLine(path string) []byte {
 	return line
 }
 
-// execute starts a command with the function start. A script without #! runs in a shell, as execvp
-// does it, and so flock, env and nohup.
+// execute starts a command by calling start. It runs a script without a #! line in /bin/sh, as
+// execvp does, and therefore flock, env and nohup.
 func execute(argv []string, start func(path string, argv []string) error) error {
 	path, err := Executable(argv[0])
 	if err != nil {
@@ -86,7 +87,8 @@ func execute(argv []string, start func(path string, argv []string) error) error 
 	return nil
 }
 
-// NotRun is the failure of a command that cannot be started, with the exit status of a shell.
+// NotRun returns the failure for a command that cannot be started, with the exit status that a
+// shell would use.
 func NotRun(err error) error {
 	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
 		return exit.Failure{Status: exit.NoCommand, Text: err.Error()}

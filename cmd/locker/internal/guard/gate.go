@@ -11,19 +11,22 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
 )
 
-// pidVariables are the variables in which systemd gives a service its process number. A process
-// ignores them if they have another number.
+// pidVariables are the environment variables in which systemd passes a service its own PID. A
+// process ignores the associated feature if the PID is not its own.
 var pidVariables = []string{"WATCHDOG_PID", "LISTEN_PID", "SYSTEMD_EXEC_PID"}
 
-// Gate is a process that the guard starts in place of the command of a service, because only the
-// process that becomes the command knows its number. Its arguments are the process number of
-// `locker run`, and the command.
+// Gate is the entry point of a shim that the guard starts in place of the command when `locker run`
+// is a systemd service. The shim rewrites pidVariables and then execs the command, because only the
+// process that becomes the command knows its PID. args are the PID of `locker run`, followed by the
+// command.
 func Gate(args []string) error {
 	if len(args) < 2 {
 		return exit.Usagef("%s is for internal use by `locker run`", proc.GateArg)
 	}
 	if os.Getenv("LISTEN_PID") == args[0] {
-		os.Unsetenv("LISTEN_PIDFDID") // systemd 258 also identifies the process by its pidfd; without the variable the number is enough
+		// systemd 258 also identifies the process by its pidfd. Without this variable, a matching
+		// PID is enough.
+		os.Unsetenv("LISTEN_PIDFDID")
 	}
 	for _, name := range pidVariables {
 		if os.Getenv(name) == args[0] {

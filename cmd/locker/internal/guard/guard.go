@@ -20,22 +20,24 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
 )
 
-// Linux kills the command when the thread that has started it ends. That must be the first thread,
-// which ends with the guard.
+// Linux kills the command when the thread that started it exits, so start it from the main thread,
+// which lives as long as the guard.
 func init() { runtime.LockOSThread() }
 
-// Main is what the process does. Its argument is the socket, from which it reads how to treat the
-// command, the words of the command, and then the orders. There it writes the answers. All of them
-// are lines of text.
+// Main is the guard's entry point. Its argument is the file descriptor of a socket to `locker run`,
+// which carries lines of text. The guard reads its options, the command's arguments, and then a
+// stream of orders. It writes back the command's process group ID, and later the signal that
+// terminated the command, if any.
 func Main(args []string) error {
 	fd, err := strconv.Atoi(strings.Join(args, " "))
 	if err != nil {
 		return exit.Usagef("%s is for internal use by `locker run`", proc.GuardArg)
 	}
 	unix.CloseOnExec(fd)
-	debug.SetTraceback("crash") // ends a crash with a signal: exit status 2 could come from the command
-	// The command must not inherit that these signals are ignored. So the guard receives them
-	// instead.
+	// Crash with a signal, because Go's usual exit status 2 could be mistaken for the command's.
+	debug.SetTraceback("crash")
+	// Catch and discard these signals instead of ignoring them, because the command would inherit
+	// an ignored disposition.
 	Notify(make(chan os.Signal, 1), unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT, unix.SIGPIPE, unix.SIGTSTP, unix.SIGTTIN)
 	if err := proc.AdoptOrphans(); err != nil {
 		return fmt.Errorf("set up guard process: %w", err)
@@ -58,7 +60,7 @@ func Main(args []string) error {
 	var first order
 	for proc.Clock() >= first.deadline {
 		if first, err = orders.next(); err != nil || first.deadline == 0 || exit.Urgent(first.signal, false) {
-			return exit.Failure{Status: exit.Lost} // `locker run` says why
+			return exit.Failure{Status: exit.Lost} // `locker run` reports the reason
 		}
 	}
 	c, err := startChild(argv)
@@ -73,14 +75,16 @@ func Main(args []string) error {
 	return err
 }
 
-// Notify is signal.Notify without the signals that this program ignores from the start, such as
-// SIGHUP under nohup. The command inherits that. Go knows it only of SIGHUP and SIGINT.
+// Notify is like [signal.Notify], but skips signals that were ignored at startup, such as SIGHUP
+// under nohup, so that the command inherits them as ignored. Go tracks this only for SIGHUP and
+// SIGINT.
 func Notify(c chan<- os.Signal, signals ...os.Signal) {
-	if signals = slices.DeleteFunc(signals, signal.Ignored); len(signals) > 0 { // without one, signal.Notify means all
+	// With an empty list, signal.Notify would relay all signals.
+	if signals = slices.DeleteFunc(signals, signal.Ignored); len(signals) > 0 {
 		signal.Notify(c, signals...)
 	}
 }
 
-// Interval is how often `locker run` compares the time that is left with the grace, and extends the
-// deadline of the guard.
+// Interval is how often `locker run` compares the locks' remaining time with the grace period and
+// extends the guard's deadline.
 const Interval = 100 * time.Millisecond

@@ -9,11 +9,12 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-var moved bool // the first goroutine has run on another thread than the first
+var moved bool // the main goroutine ran on a thread other than the main thread
 
 func TestMain(m *testing.M) {
 	for range 8 {
-		go func() { // one that the scheduler can put into the first goroutine's place, as often as it likes
+		// Give the scheduler other work, so that it has every chance to move the main goroutine.
+		go func() {
 			for range 1000 {
 				runtime.Gosched()
 			}
@@ -26,7 +27,8 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// The guard starts the command on its first thread. When that ends, the kernel kills the command.
+// The guard must start the command from its main thread, because the kernel kills the command when
+// the thread that started it exits.
 func TestGuard_Thread(t *testing.T) {
 	require.False(t, moved)
 }

@@ -13,18 +13,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// An order is a line that `locker run` writes to the guard.
+// An order is a one-line message from `locker run` to the guard.
 type order struct {
-	deadline  time.Duration  // of proc.Clock: the command must have ended by then
-	signal    syscall.Signal // to pass on to the process group of the command; 0 for none
-	terminate int            // 1 if all descendants are to get SIGTERM
+	deadline  time.Duration  // when to kill the command, by proc.Clock
+	signal    syscall.Signal // signal to forward to the command's process group, or 0
+	terminate int            // 1 to send SIGTERM to all descendants
 }
 
-// An inbox has the orders for a guard.
+// An inbox receives the guard's orders.
 type inbox struct {
 	fd           int // the socket
 	lines        *bufio.Reader
-	childChanged *os.File // a pipe that can be read after a child has ended or stopped
+	childChanged *os.File // a pipe that becomes readable when a child exits or stops
 }
 
 func newInbox(socket *os.File) (*inbox, error) {
@@ -42,8 +42,8 @@ func newInbox(socket *os.File) (*inbox, error) {
 	return &inbox{int(socket.Fd()), bufio.NewReader(socket), childChanged}, nil
 }
 
-// ready waits for an order, for the end of a child, or for the end of a time. It reports whether
-// there is an order, or the end of all orders.
+// ready blocks until an order arrives, a child changes state, or wait elapses. It reports whether
+// the socket is readable, with either an order or EOF.
 func (i *inbox) ready(wait time.Duration) bool {
 	if i.lines.Buffered() > 0 {
 		return true

@@ -19,19 +19,19 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 )
 
-// A Process is the guard as `locker run` sees it.
+// A Process is the handle through which `locker run` controls the guard.
 type Process struct {
 	cmd      *exec.Cmd
-	orders   *os.File      // a socket: see Main
-	Exited   chan struct{} // closed when the guard has ended
-	Deadline time.Duration // that the guard has; 0 if the command was not allowed to begin
-	spared   []int         // children that this process has inherited, as after exec in a script
-	settings *unix.Termios // of the terminal before the command began; nil if it was in the background
+	orders   *os.File      // the socket to the guard; see Main
+	Exited   chan struct{} // closed when the guard has exited
+	Deadline time.Duration // the last deadline sent; 0 until the command is allowed to start
+	spared   []int         // processes that predate the guard, as after exec in a script
+	settings *unix.Termios // terminal settings before the command started; nil in the background
 }
 
-// Start starts the guard of the command of a run. The command begins with the first order. It
-// is not among the arguments of the guard. So `pkill -9 -f`, with the name of the command, spares
-// the guard, which then ends what is left.
+// Start starts a guard, which starts the command when it receives its first order. The command is
+// sent over the socket instead of in the guard's arguments, so that `pkill -9 -f COMMAND` spares
+// the guard, which can then kill the remaining processes.
 func Start(argv, environment []string, leave bool) (*Process, error) {
 	g := &Process{Exited: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
 	if _, err := unix.Wait4(-1, nil, unix.WNOHANG, nil); err == nil {
@@ -52,15 +52,18 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 		g.cmd = exec.Command(program, proc.GuardArg, strconv.Itoa(sockets[1]))
 		g.cmd.Args[0], g.cmd.Env = os.Args[0], environment
 		g.cmd.Stdin, g.cmd.Stdout, g.cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-		g.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}    // out of reach of signals to the group of `locker run`
-		proc.SetParentDeathSignal(g.cmd.SysProcAttr, unix.SIGCONT) // the guard may be stopped then
+		// A separate process group shields the guard from signals sent to this process's group.
+		g.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+		// Wake the guard if it is stopped when this process dies.
+		proc.SetParentDeathSignal(g.cmd.SysProcAttr, unix.SIGCONT)
 		err = g.cmd.Start()
 	}
 	if err != nil {
 		g.orders.Close()
 		return nil, fmt.Errorf("start guard process: %w", err)
 	}
-	signal.Ignore(unix.SIGTTOU) // stops processes in the background that write to the terminal
+	// SIGTTOU would stop this process if it wrote to the terminal from the background.
+	signal.Ignore(unix.SIGTTOU)
 	go func() {
 		defer close(g.Exited)
 		g.cmd.Wait()
@@ -69,7 +72,7 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 	for _, word := range argv {
 		lines = fmt.Appendf(lines, "%q\n", word)
 	}
-	g.orders.Write(lines) // fails if the guard has ended
+	g.orders.Write(lines) // fails only if the guard has exited
 	return g, nil
 }
 
@@ -79,20 +82,21 @@ func (g *Process) Extend(deadline time.Duration) {
 	g.send(order{deadline: deadline})
 }
 
-// Pass sends a signal to the command.
+// Pass forwards a signal to the command.
 func (g *Process) Pass(s syscall.Signal) { g.send(order{deadline: g.Deadline, signal: s}) }
 
-// End sends SIGTERM to the command and all its descendants.
+// Terminate sends SIGTERM to the command and all its descendants.
 func (g *Process) Terminate() { g.send(order{deadline: g.Deadline, terminate: 1}) }
 
-// send writes an order. It does not wait, and ignores errors: a guard that reads no orders kills
-// the command at the last deadline that it knows.
+// send writes an order without blocking. It ignores errors, because a guard that gets no more
+// orders kills the command at the last deadline it received.
 func (g *Process) send(o order) {
 	unix.SendmsgN(int(g.orders.Fd()), fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.terminate), nil, nil, unix.MSG_DONTWAIT)
-	g.cmd.Process.Signal(unix.SIGCONT) // the guard may be stopped
+	g.cmd.Process.Signal(unix.SIGCONT) // in case the guard is stopped
 }
 
-// Result returns nil after the guard has ended if the command has succeeded.
+// Result returns the command's outcome, which is nil if it succeeded. It must be called after the
+// guard has exited.
 func (g *Process) Result() error {
 	switch code := g.cmd.ProcessState.ExitCode(); {
 	case code < 0:
@@ -106,8 +110,8 @@ func (g *Process) Result() error {
 	return nil
 }
 
-// answers returns what the guard has written: the process group of the command, and the signal that
-// has ended the command, or 0.
+// responses returns what the guard has written to the socket: the command's process group ID, and
+// the signal that terminated the command, or 0.
 func (g *Process) responses() (group int, s syscall.Signal) {
 	text := make([]byte, 40)
 	n, _, _ := unix.Recvfrom(int(g.orders.Fd()), text, unix.MSG_DONTWAIT)
@@ -115,13 +119,13 @@ func (g *Process) responses() (group int, s syscall.Signal) {
 	return group, s
 }
 
-// dying is how long `locker run` waits for the end of processes that it has killed, if the locks
-// are lost anyway.
+// killTimeout is how long `locker run` waits for killed processes to exit when the locks are lost
+// anyway.
 const killTimeout = 5 * time.Second
 
-// Stop kills what is left of the command.
+// Stop kills whatever remains of the command, and waits for the guard to exit.
 func (g *Process) Stop() {
-	g.send(order{}) // a deadline that is over
+	g.send(order{}) // a zero deadline means kill now
 	select {
 	case <-g.Exited:
 	case <-time.After(killTimeout):
@@ -134,7 +138,7 @@ func (g *Process) Stop() {
 	g.orders.Close()
 }
 
-// killAll does the work of a guard that was killed.
+// killAll kills the command's processes in place of a guard that was itself killed.
 func (g *Process) killAll() {
 	group, _ := g.responses()
 	defer terminal.TakeBack(group, unix.Getpgrp(), g.settings)

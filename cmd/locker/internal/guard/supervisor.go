@@ -14,47 +14,49 @@ import (
 )
 
 const (
-	// finishing is how long the processes that work for a command may go on after its end, such as
-	// a compressor that reads the end of its input.
+	// finishTimeout is how long the processes that still work for the command may run after it
+	// exits, such as a compressor that is draining its input. See [proc.AtWork].
 	finishTimeout = time.Minute
 
-	// lingering is how long the processes that a command has left behind may take to end by
-	// themselves when none of them works for it any more.
+	// lingerTimeout is how long the processes that the command left behind get to exit by
+	// themselves once none of them works for it.
 	lingerTimeout = 500 * time.Millisecond
 
-	// killDelay is how long these processes have between SIGTERM and SIGKILL.
+	// killDelay is how long those processes get between SIGTERM and SIGKILL.
 	killDelay = time.Second
 )
 
 // A supervisor follows the orders of `locker run` until the command and its descendants have
-// exited. All times are those of [proc.Clock].
+// exited. All times are readings of [proc.Clock].
 type supervisor struct {
 	child  *child
 	orders *inbox
 	leave  bool // don't wait for or kill the processes that the command leaves behind
 
-	// What `locker run` has ordered, or failed to:
+	// The state that follows from the orders, or from their absence:
 	deadline    time.Duration
-	stop        bool // kill everything, because it said so or has exited
-	alone       bool // it exited without saying so, so it was killed
+	stop        bool // kill everything, because `locker run` ordered it or has exited
+	alone       bool // `locker run` exited without that order, so it must have been killed
 	late        bool // the deadline passed without an order
-	terminating bool // the command got SIGTERM, because the locks are about to be lost
+	terminating bool // the command was sent SIGTERM because the locks are about to be lost
 	hurry       bool // a signal asked the command to exit
 
-	// The stages of the processes that the command leaves behind:
+	// The shutdown stages of the processes that the command leaves behind:
 	exited time.Duration // when the command exited; 0 while it runs
-	idle   time.Duration // when the last of them stopped working for it, or was given up on; or 0
-	named  bool          // they got SIGTERM, and a message named them
+	idle   time.Duration // when they stopped working for the command or the wait was cut short, or 0
+	named  bool          // they were sent SIGTERM and listed in a message
 }
 
 // run returns once the command and all its descendants have exited, or only the command if s.leave
 // is set. Its error describes how the command exited, and is nil for exit status 0.
 func (s *supervisor) run() error {
 	for pause := Interval; ; s.orders.ready(pause) {
-		now := proc.Clock() // before reading orders: if this process is paused now, they extend the deadline
+		// Read the clock before the orders, so that if this process is paused in between, the
+		// orders that arrive meanwhile extend the deadline.
+		now := proc.Clock()
 		s.readOrders(now)
 		if s.child.reap() {
-			s.child.leaveTerminal() // one of the command's jobs may have had it
+			s.child.leaveTerminal() // one of the command's jobs may have had the terminal
 			return s.result()
 		}
 		if !s.child.running && s.exited == 0 {
@@ -74,7 +76,7 @@ func (s *supervisor) run() error {
 	}
 }
 
-// readOrders follows all orders that have arrived.
+// readOrders applies all orders that have arrived.
 func (s *supervisor) readOrders(now time.Duration) {
 	for s.orders.ready(0) {
 		o, err := s.orders.next()
@@ -93,8 +95,8 @@ func (s *supervisor) readOrders(now time.Duration) {
 	}
 }
 
-// pass forwards a signal to the command. An urgent one also ends the wait for the processes that
-// work for the command.
+// pass forwards a signal to the command. An urgent signal also cuts short the wait for the
+// processes that still work for the command.
 func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	s.child.pass(signal)
 	switch {
@@ -107,8 +109,8 @@ func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	}
 }
 
-// windDown sends SIGTERM to the processes that the command left behind, once they have had their
-// time to finish.
+// windDown sends SIGTERM to the processes that the command left behind, once they have had time to
+// finish.
 func (s *supervisor) windDown(now time.Duration) {
 	if s.child.running {
 		return
@@ -130,7 +132,7 @@ func (s *supervisor) mustKill(now time.Duration) bool {
 // result returns the outcome once all processes have exited.
 func (s *supervisor) result() error {
 	switch {
-	case s.late && !s.terminating: // when ending, `locker run` reports the reason itself
+	case s.late && !s.terminating: // when terminating, `locker run` reports the reason itself
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` did not confirm in time that it still held the locks"}
 	case s.alone:
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` died"}

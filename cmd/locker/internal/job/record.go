@@ -14,7 +14,8 @@ type Job struct {
 	Name string
 	keys.Record
 
-	// Denied is how many of the record's keys the user may not read, counting from the last.
+	// Denied is how many of the record's keys the user may not read, counting back from the last
+	// key.
 	Denied int
 }
 
@@ -64,7 +65,7 @@ func (j Job) SuccessPhrase() string {
 	return "at " + j.LastSuccess()
 }
 
-// Failing describes since when the job has been failing. It is empty unless the last run failed.
+// Failing describes when the job began to fail. It returns "" unless the last run failed.
 func (j Job) Failing() string {
 	switch {
 	case j.FailingSince.IsZero():

@@ -9,17 +9,19 @@ import (
 	"time"
 )
 
-// A number is stored as that many nanoseconds after the beginning of 1970. So the key always has
-// the format of Client.Once. No job has a date in that year.
+// maxNumber is the largest numeric tick. A number is stored as that many nanoseconds after the Unix
+// epoch, so that the key always has the format that Client.Once uses. The resulting times all fall
+// in 1970, where no real date tick can be.
 const maxNumber = 9_999_999_999_999_999 // 116 days
 
 var EndOfNumbers = time.Date(1971, 1, 1, 0, 0, 0, 0, time.UTC)
 
-// IsNumber reports whether a tick is a number. Numbers and times are not compared: a job may change
-// from one to the other. The ticks of a job with dates are later than all numbers.
+// IsNumber reports whether a tick is a number rather than a time. A job may switch between the two
+// kinds, so callers don't compare ticks of different kinds. Every time tick is later than all
+// numeric ticks.
 func IsNumber(tick time.Time) bool { return !tick.Before(time.Unix(0, 0)) && tick.Before(EndOfNumbers) }
 
-// ShowTick returns a tick for a message: a number as it was given, and a time in the local zone.
+// ShowTick formats a tick for a message: a number as it was given, or a time in the local zone.
 func ShowTick(tick time.Time) string {
 	if IsNumber(tick) {
 		return strconv.FormatInt(tick.UnixNano(), 10)
@@ -27,10 +29,12 @@ func ShowTick(tick time.Time) string {
 	return tick.Local().Format(time.RFC3339)
 }
 
-// TickOf returns the beginning of the interval with now. The first interval of a day or a week
-// begins at midnight, or the time from later. Intervals of more than an hour follow the
-// local clock. So a daily job has one tick for each day of the calendar, even if summer time begins
-// or ends. Shorter intervals follow UTC, because the local clock shows an hour twice.
+// TickOf returns the start of the interval that contains now. The first interval of a day or week
+// starts at midnight plus from.
+//
+// Intervals longer than an hour follow the local clock, so a daily job has exactly one tick per
+// calendar day, even when daylight saving time starts or ends. Shorter intervals follow UTC,
+// because the local clock repeats an hour when daylight saving time ends.
 func TickOf(now time.Time, every, from time.Duration) time.Time {
 	if every <= time.Hour {
 		return now.Add(-from).Truncate(every).Add(from)
@@ -40,13 +44,13 @@ func TickOf(now time.Time, every, from time.Duration) time.Time {
 	return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())
 }
 
-// ClockError says that a tick is before the end of the numbers.
+// ClockError returns the error for a time tick that is before [EndOfNumbers].
 func ClockError(tick time.Time) error {
 	return fmt.Errorf("%s is before 1971; check this host's clock", tick.Format(time.DateOnly))
 }
 
-// ParseTick reads a number, a time with its zone, or a date. A date stands for its beginning on the
-// local clock.
+// ParseTick parses a number, a timestamp with a zone offset, or a date, which stands for local
+// midnight.
 func ParseTick(text string) (tick time.Time, err error) {
 	if number, err := strconv.ParseUint(text, 10, 64); err == nil || errors.Is(err, strconv.ErrRange) {
 		if number > maxNumber {

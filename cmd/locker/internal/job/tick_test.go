@@ -12,8 +12,8 @@ import (
 
 var zones = []string{"UTC", "Europe/Helsinki", "Europe/London", "America/New_York", "Asia/Kolkata", "Africa/Cairo", "Australia/Lord_Howe", "Pacific/Kiritimati", "America/Havana"}
 
-// overYear calls f with each time of the year that cron would start a job in a zone: every day at
-// the same time, or every so many hours from midnight on.
+// overYear calls f with every time in a year at which cron would start a job with the given
+// interval. It does so for several time zones and several offsets from midnight.
 func overYear(t *testing.T, every time.Duration, f func(zone string, began time.Time)) {
 	t.Helper()
 	for _, name := range zones {
@@ -23,7 +23,7 @@ func overYear(t *testing.T, every time.Duration, f func(zone string, began time.
 			for n := range int(365 * 24 * time.Hour / every) {
 				began := time.Date(2026, 1, 5, 0, minute+n*int(every/time.Minute), 0, 0, zone)
 				if clock := (minute + n*int(every/time.Minute)) % (24 * 60); began.Hour()*60+began.Minute() != clock {
-					continue // summer time leaves this time out, and so may cron
+					continue // daylight saving time skips this time, and cron may too
 				}
 				f(name, began)
 			}
@@ -31,14 +31,14 @@ func overYear(t *testing.T, every time.Duration, f func(zone string, began time.
 	}
 }
 
-// A job runs at each time of its crontab, even if summer time begins or ends.
+// A job runs every time that cron starts it, even when daylight saving time starts or ends.
 func TestTickOf(t *testing.T) {
 	for _, every := range []time.Duration{24 * time.Hour, 12 * time.Hour, 6 * time.Hour, 7 * 24 * time.Hour} {
 		for _, from := range []time.Duration{0, 150 * time.Minute, every / 2} {
 			last := map[string]time.Time{}
 			overYear(t, every, func(zone string, began time.Time) {
 				tick := TickOf(began, every, from)
-				if tick.Sub(last[zone]) < 0 { // the next minute of the day begins
+				if tick.Sub(last[zone]) < 0 { // overYear has moved on to the next offset
 					last[zone] = time.Time{}
 				}
 				require.True(t, tick.After(last[zone]), "%s, every %v from %v: no run at %v", zone, every, from, began)
@@ -49,8 +49,8 @@ func TestTickOf(t *testing.T) {
 	}
 }
 
-// If days begin at noon, a window from 22:00 to 5:00 is in one day, even if summer time begins or
-// ends in that night.
+// If days start at noon, a window from 22:00 to 5:00 falls within one day, even if daylight saving
+// time starts or ends that night.
 func TestTickOf_Night(t *testing.T) {
 	overYear(t, 24*time.Hour, func(zone string, began time.Time) {
 		y, m, d := began.Date()
@@ -62,7 +62,8 @@ func TestTickOf_Night(t *testing.T) {
 	})
 }
 
-// A daily job runs once a day: another host may be late, and the job may be repeated by hand.
+// A daily job has the same tick all day, so it runs only once even if another host starts it late
+// or someone reruns it manually.
 func TestTickOf_SameDay(t *testing.T) {
 	overYear(t, 24*time.Hour, func(zone string, began time.Time) {
 		y, m, d := began.Date()
@@ -70,7 +71,7 @@ func TestTickOf_SameDay(t *testing.T) {
 	})
 }
 
-// Short intervals follow each other without a gap, although the clock shows an hour twice.
+// Short intervals have no gaps, even when the local clock repeats an hour.
 func TestTickOf_Short(t *testing.T) {
 	for _, name := range zones {
 		zone, err := time.LoadLocation(name)
@@ -84,14 +85,14 @@ func TestTickOf_Short(t *testing.T) {
 	}
 }
 
-// Hosts of the released version count days in UTC. While both versions run, no night is without a
-// run, whichever host is first.
+// The released version counts days in UTC. While hosts run a mix of both versions, the job still
+// runs every night, whichever host gets there first.
 func TestTickOf_Released(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 1))
 	last := map[string]time.Time{}
 	var before time.Time
 	overYear(t, 24*time.Hour, func(zone string, began time.Time) {
-		if began.Before(before) { // the next minute of the day, or the next zone, begins
+		if began.Before(before) { // overYear has moved on to the next offset or zone
 			clear(last)
 		}
 		before = began
@@ -107,7 +108,7 @@ func TestTickOf_Released(t *testing.T) {
 	})
 }
 
-// The date of today is never ahead of the clock.
+// Today's date is never in the future, in any time zone.
 func TestParseTick_Date(t *testing.T) {
 	defer func(zone *time.Location) { time.Local = zone }(time.Local)
 	for _, offset := range []int{-11, 0, 2, 9, 14} {
@@ -120,7 +121,7 @@ func TestParseTick_Date(t *testing.T) {
 	}
 }
 
-// Numbers keep their order and their text, and are told from times, in each zone.
+// In any time zone, numeric ticks keep their order and their text, and are distinct from times.
 func TestParseTick_Number(t *testing.T) {
 	defer func(zone *time.Location) { time.Local = zone }(time.Local)
 	for _, offset := range []int{-11, 0, 14} {

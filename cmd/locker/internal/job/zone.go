@@ -9,15 +9,15 @@ import (
 	_ "time/tzdata" // for containers without time zones
 )
 
-// ErrZone says that TZ names no zone. Package time takes such a zone for UTC without an error. It
-// is set before the command line is read.
+// ErrZone is non-nil if TZ is not a valid time zone, which package time would silently treat as
+// UTC. [UseZone] sets it before the command line is parsed.
 var ErrZone error
 
-// UseZone makes TZ the local zone, as date(1) does.
+// UseZone sets the local time zone from TZ, accepting the same forms as date(1).
 func UseZone() {
 	tz, ok := os.LookupEnv("TZ")
 	if !ok {
-		return // /etc/localtime
+		return // package time uses /etc/localtime
 	}
 	if zone, err := zoneOf(strings.TrimPrefix(tz, ":")); err == nil {
 		time.Local = zone
@@ -26,8 +26,8 @@ func UseZone() {
 	}
 }
 
-// zoneOf returns the zone with a name such as Europe/Berlin, with the path of a file, or in the
-// notation of POSIX, such as CET-1CEST,M3.5.0,M10.5.0/3.
+// zoneOf returns the time zone for a name such as Europe/Berlin, the path of a zone file, or a
+// POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3.
 func zoneOf(tz string) (*time.Location, error) {
 	if strings.HasPrefix(tz, "/") {
 		data, err := os.ReadFile(tz)
@@ -42,12 +42,13 @@ func zoneOf(tz string) (*time.Location, error) {
 	if strings.EqualFold(tz, "UTC") || strings.EqualFold(tz, "GMT") {
 		return time.UTC, nil
 	}
-	// A file with a time zone ends with the rule for the future, in the notation of POSIX. This file
-	// has nothing else. If the rule is wrong, its only other zone counts, which has the name "?".
+	// A TZif file ends with a POSIX rule for future times, so build a file that has only that rule
+	// and one placeholder zone named "?". Package time falls back to the placeholder if the rule is
+	// invalid.
 	const counts = 6 * 4
 	header := append([]byte("TZif2"), make([]byte, 15)...)
 	data := bytes.Join([][]byte{
-		header, make([]byte, counts), // of version 1, without content
+		header, make([]byte, counts), // an empty version 1 block
 		header, {counts - 1: 2, counts - 5: 1}, // 2 bytes of names, 1 zone
 		{5: 0}, []byte("?\x00"),
 		[]byte("\n" + tz + "\n"),

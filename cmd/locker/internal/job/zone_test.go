@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The notation of POSIX means the same as the name of the zone, at each hour of a year.
+// A POSIX rule agrees with the corresponding named zone at every hour of a year.
 func TestZoneOf(t *testing.T) {
 	for posix, name := range map[string]string{
 		"JST-9":                        "Asia/Tokyo",

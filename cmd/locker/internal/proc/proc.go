@@ -1,4 +1,4 @@
-// Package proc names and inspects the processes of this host.
+// Package proc identifies and inspects local processes.
 package proc
 
 import (
@@ -11,10 +11,11 @@ import (
 	"strings"
 )
 
-// Name names a process of this host to the operators of all hosts, as HOST:PID. A container
-// may have the name of its host, and process numbers of its own, which belong to other processes of
-// the host. Then the name is HOST/NAMESPACE:PID, and `lsns NAMESPACE` on the host lists the
-// processes of the container.
+// Name returns an identifier for a local process that operators on any host can use: HOST:PID.
+//
+// A container may share its host's name but have its own PIDs, which refer to different processes
+// on the host. In that case Name returns HOST/NAMESPACE:PID, and `lsns NAMESPACE` on the host lists
+// the container's processes.
 func Name(pid int) string {
 	host, _ := os.Hostname()
 	if namespace := foreignPIDNamespace(); namespace != "" {
@@ -23,29 +24,31 @@ func Name(pid int) string {
 	return fmt.Sprintf("%s:%d", host, pid)
 }
 
-// The namespaces of the host have the same numbers on each Linux.
+// The initial namespaces have the same inode numbers on every Linux system.
 const (
 	hostPIDs = "pid:[4026531836]"
 	hostName = "uts:[4026531838]"
 )
 
-// foreignPIDNamespace returns the namespace of the process numbers if it is not the one of the host, and
-// the name of the host is. Docker copies that name if the container has the network of the host.
+// foreignPIDNamespace returns the number of this process's PID namespace if it is a container's but
+// the hostname is the host's, and "" otherwise. Besides a shared UTS namespace, it detects host
+// networking, with which Docker copies the hostname.
 func foreignPIDNamespace() string {
 	pids, err := os.Readlink("/proc/self/ns/pid")
 	if err != nil || pids == hostPIDs {
 		return ""
 	}
 	name, _ := os.Readlink("/proc/self/ns/uts")
-	_, err = os.Stat("/proc/sys/net/core/netdev_budget") // only the network of the host has this setting
+	// This setting exists only in the host's network namespace.
+	_, err = os.Stat("/proc/sys/net/core/netdev_budget")
 	if name != hostName && err != nil {
 		return ""
 	}
 	return strings.Trim(pids, "pid:[]")
 }
 
-// CallerOf returns the `locker run` that has started a process of this host, directly or through
-// others. It returns "" if there is none, and for processes of other hosts.
+// CallerOf takes the [Name] of a process and returns the Name of the `locker run` that started it,
+// directly or indirectly. It returns "" if there is none, or if the process is on another host.
 func CallerOf(name string) string {
 	pid, err := strconv.Atoi(name[strings.LastIndex(name, ":")+1:])
 	if err != nil || Name(pid) != name {
@@ -57,12 +60,13 @@ func CallerOf(name string) string {
 			return Name(pid)
 		}
 		arguments, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
-		guarded = strings.Contains(string(arguments), "\x00"+GuardArg+"\x00") // the child of a run, which starts its command
+		// The guard starts the command, and the guard's parent is the `locker run`.
+		guarded = strings.Contains(string(arguments), "\x00"+GuardArg+"\x00")
 	}
 	return ""
 }
 
-// ancestors yields the number and the name of each process above another one, where there is /proc.
+// ancestors yields the PID and name of each ancestor of a process. It yields nothing without /proc.
 func ancestors(pid int) iter.Seq2[int, string] {
 	return func(yield func(int, string) bool) {
 		for first := true; pid > 0; first = false {
@@ -78,14 +82,13 @@ func ancestors(pid int) iter.Seq2[int, string] {
 	}
 }
 
-// The commands that only `locker run` calls.
+// These hidden subcommands are only for `locker run` to invoke.
 const (
 	GuardArg = "guard-of-run"
 	GateArg  = "gate-of-run"
 )
 
-// IsWatched reports whether watch(1) reads what this program prints. A shell and sudo may be in
-// between.
+// IsWatched reports whether watch(1) reads this program's output, possibly through a shell or sudo.
 func IsWatched() bool {
 	pipe, err := os.Readlink("/proc/self/fd/1")
 	if err != nil {

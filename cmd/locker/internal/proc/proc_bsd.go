@@ -14,27 +14,29 @@ const guardClock = unix.CLOCK_MONOTONIC
 
 func Self() (string, error) { return os.Executable() }
 
-// SetParentDeathSignal does nothing. The guard notices the end of `locker run` by itself.
+// SetParentDeathSignal does nothing on these systems. The guard detects by itself that `locker run`
+// has exited.
 func SetParentDeathSignal(*syscall.SysProcAttr, syscall.Signal) {}
 
 func AdoptOrphans() error { return nil }
 
-// AtWork reports whether a process works for a command that has ended: it is in the same process
-// group.
+// AtWork reports whether any process still works for a command that has exited, meaning that it is
+// in the command's process group.
 func AtWork(group int) bool { return len(Group(group)) > 0 }
 
-// Family returns the process group of the command. These systems do not tell which processes are
-// descendants.
+// Family returns the command's process group, as [Group] does, because these systems offer no way
+// to find all descendants.
 func Family(group int, _ []int) []int { return Group(group) }
 
-// nameOf returns a name for a member of the family.
+// nameOf describes an element of the result of [Family].
 func nameOf(pid int) string { return fmt.Sprintf("process group %d", -pid) }
 
-// AncestorsEnv returns nothing: these systems do not show the environment of other processes.
+// AncestorsEnv returns nil, because other processes' environments aren't available on these
+// systems.
 func AncestorsEnv(string) []string { return nil }
 
-// Emptied names the file to which the output of the command would have gone if that is empty. It
-// returns nothing for a file to which the shell appends, and for a pipe.
+// Emptied returns "the file" if standard output is an empty file, which the shell's redirection has
+// presumably truncated. It returns "" for a pipe or a file opened for appending.
 func Emptied() string {
 	info, err := os.Stdout.Stat()
 	flags, _ := unix.FcntlInt(1, unix.F_GETFL, 0)

@@ -17,8 +17,8 @@ import (
 
 const guardClock = unix.CLOCK_BOOTTIME
 
-// Self returns the file of this program. It works if the file was replaced or removed, unless there
-// is no /proc, as in a bare chroot.
+// Self returns a path to this program's executable. The path works even if the file has been
+// replaced or removed, unless /proc is missing, as in a bare chroot.
 func Self() (string, error) {
 	const link = "/proc/self/exe"
 	if _, err := os.Lstat(link); err != nil {
@@ -27,16 +27,17 @@ func Self() (string, error) {
 	return link, nil
 }
 
-// SetParentDeathSignal makes the kernel send a signal to a process when the thread that has started it
-// ends.
+// SetParentDeathSignal asks the kernel to signal the new process when the thread that started it
+// exits.
 func SetParentDeathSignal(attr *syscall.SysProcAttr, signal syscall.Signal) { attr.Pdeathsig = signal }
 
-// AdoptOrphans makes this process the parent of all descendants whose parents end.
+// AdoptOrphans makes this process a subreaper: it becomes the parent of any descendant whose own
+// parent exits.
 func AdoptOrphans() error { return unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) }
 
-// Family returns the descendants of this process, whatever their group and session. It leaves out
-// the children in spared, and their descendants. Without /proc it returns the process group of the
-// command.
+// Family returns the descendants of this process, whatever their process group or session, except
+// for the processes in spared and their descendants. Without /proc, it returns the command's
+// process group, as [Group] does.
 func Family(group int, spared []int) (pids []int) {
 	root, level, _ := pidsOf("self")
 	if root == 0 {
@@ -44,7 +45,7 @@ func Family(group int, spared []int) (pids []int) {
 	}
 	entries, _ := os.ReadDir("/proc")
 	children := map[int][]int{}
-	local := map[int]int{} // from the number in /proc to the one in the pid namespace of this process
+	local := map[int]int{} // maps a PID in /proc to the PID in this process's namespace
 	for _, entry := range entries {
 		if _, err := strconv.Atoi(entry.Name()); err != nil {
 			continue
@@ -67,21 +68,22 @@ func Family(group int, spared []int) (pids []int) {
 	return pids
 }
 
-// AtWork reports whether a process works for a command that has ended. Such a process is still in
-// the session of the command, which a daemon leaves.
+// AtWork reports whether any process still works for a command that has exited, meaning that it is
+// in the command's Unix session. Daemons don't count, because they start a new session.
 func AtWork(group int) bool {
 	if len(Group(group)) > 0 {
 		return true
 	}
 	session, _ := unix.Getsid(0)
-	return slices.ContainsFunc(Family(group, nil), func(pid int) bool { // `timeout`, for example, has a group of its own
+	// Some programs, such as timeout(1), create their own process group.
+	return slices.ContainsFunc(Family(group, nil), func(pid int) bool {
 		s, err := unix.Getsid(pid)
 		return err == nil && s == session
 	})
 }
 
-// nameOf returns the number and the name of a process, or nothing if it has ended. It leaves out
-// the arguments, which may have a password.
+// nameOf returns a process's PID and name, or "" if it has exited. It omits the arguments, which
+// may contain a password.
 func nameOf(pid int) string {
 	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	_, text, _ := strings.Cut(string(stat), "(")
@@ -92,12 +94,13 @@ func nameOf(pid int) string {
 	return fmt.Sprintf("%d (%s)", pid, show.Text(text[:end]))
 }
 
-// Emptied returns the path of an empty file to which the output of the command would have gone,
-// directly or through pipes, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`. It returns
-// nothing for a file to which the shell appends, and for the output of a script that goes on.
+// Emptied returns the path of the empty file that the command's output would have gone to, either
+// directly or through a pipeline, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`. It returns
+// "" if there is no such file, if the file is opened for appending, or if the output is inherited
+// from a calling script, which may write more to it.
 func Emptied() string {
 	process := "self"
-	for range 10 { // commands in the pipeline
+	for range 10 { // follow a pipeline of up to 10 commands
 		output, _ := os.Readlink("/proc/" + process + "/fd/1")
 		_, _, parent := pidsOf(process)
 		if outer, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/1", parent)); outer == output {
@@ -120,7 +123,7 @@ func Emptied() string {
 	return ""
 }
 
-// readerOf returns a process that has a pipe as its standard input.
+// readerOf returns the PID of a process whose standard input is the given pipe, or "".
 func readerOf(pipe string) (process string) {
 	inputs, _ := filepath.Glob("/proc/[0-9]*/fd/0")
 	for _, input := range inputs {
@@ -131,8 +134,8 @@ func readerOf(pipe string) (process string) {
 	return ""
 }
 
-// AncestorsEnv returns the space-separated words that this process's ancestors have in an
-// environment variable. Its own environment may have lost it, as under env -i.
+// AncestorsEnv returns the space-separated words of an environment variable in all of this
+// process's ancestors. The process's own environment may lack the variable, as under env -i.
 func AncestorsEnv(name string) (entries []string) {
 	for pid := os.Getppid(); pid > 0; {
 		environment, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid))
@@ -146,8 +149,8 @@ func AncestorsEnv(name string) (entries []string) {
 	return entries
 }
 
-// numbers returns the number of a process and of its parent in the pid namespace of /proc. all has
-// its numbers in that namespace and those below it.
+// pidsOf returns a process's PID and its parent's, in the PID namespace of /proc. all lists the
+// process's PID in that namespace and in each nested one.
 func pidsOf(process string) (pid int, all []int, parent int) {
 	status, _ := os.ReadFile("/proc/" + process + "/status")
 	for line := range strings.Lines(string(status)) {

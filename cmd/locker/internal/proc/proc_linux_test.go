@@ -10,9 +10,11 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-const asNamed = "LOCKER_TEST_PROCESS" // in the environment makes the test below print the name of its process
+// If the variable asNamed is set, TestProcessName just prints the name of its process.
+const asNamed = "LOCKER_TEST_PROCESS"
 
-// A container with the name of its host does not name another process of the host.
+// In a container that shares its host's name, Name must not look like a different process on the
+// host.
 func TestProcessName(t *testing.T) {
 	if os.Getenv(asNamed) != "" {
 		fmt.Printf("named %s\n", Name(os.Getpid()))

@@ -9,7 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Group returns a process group in the notation of kill(2) if it exists.
+// Group returns the negated process group ID, as kill(2) expects it, or nil if the group doesn't
+// exist.
 func Group(group int) []int {
 	if group <= 1 || unix.Kill(-group, 0) != nil {
 		return nil
@@ -17,7 +18,7 @@ func Group(group int) []int {
 	return []int{-group}
 }
 
-// NamesOf returns the numbers and names of the processes that have not ended.
+// NamesOf returns the PIDs and names of the processes that are still running.
 func NamesOf(pids []int) string {
 	var names []string
 	for _, pid := range pids {
@@ -28,8 +29,8 @@ func NamesOf(pids []int) string {
 	return strings.Join(names, ", ")
 }
 
-// Clock returns the time of a clock that all processes share. If the system has such a clock, it
-// goes on while the machine is suspended.
+// Clock reads a monotonic clock that all processes share. Where the system supports it, the clock
+// keeps running while the machine is suspended.
 func Clock() time.Duration {
 	var t unix.Timespec
 	unix.ClockGettime(guardClock, &t)

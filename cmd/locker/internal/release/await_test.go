@@ -24,7 +24,7 @@ import (
 
 func init() { etcd.IgnoreSuspension() }
 
-// A scene is a cluster with a holder of the lock "job", and an operator.
+// A scene is a cluster with two clients: the holder of the lock "job", and an operator.
 type scene struct {
 	cluster    *memetcd.Cluster
 	holderLink *simnet.Link
@@ -35,7 +35,7 @@ type scene struct {
 func newScene(t *testing.T, seed uint64, ttl time.Duration) *scene {
 	s := &scene{cluster: memetcd.New(memetcd.Config{Members: 3})}
 	t.Cleanup(s.cluster.Close)
-	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // delivers the messages that are still in flight
+	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // let in-flight messages arrive
 	network := simnet.New(s.cluster, seed)
 	client := func(name string) (locker.Client, *simnet.Link) {
 		link := network.Link(name, time.Millisecond)
@@ -51,7 +51,7 @@ func newScene(t *testing.T, seed uint64, ttl time.Duration) *scene {
 	return s
 }
 
-// overwrite takes the key from its holder as TakeAway does, and returns that holder.
+// overwrite overwrites the lock's key as TakeAway does, and returns the previous holder.
 func (s *scene) overwrite(t *testing.T) state.Holder {
 	c := s.operator
 	h, err := state.Lock(t.Context(), c, "job")
@@ -62,8 +62,8 @@ func (s *scene) overwrite(t *testing.T) state.Holder {
 	return h
 }
 
-// The holder has stopped before the lock is released, whenever it is partitioned and whenever etcd
-// elects a leader.
+// The holder has stopped by the time the lock is released, regardless of when it is partitioned and
+// when etcd elects a new leader.
 func TestAwaitStop_HolderHasStopped(t *testing.T) {
 	for seed := range uint64(60) {
 		simnet.Run(t, func(t *testing.T) {
@@ -133,8 +133,8 @@ func TestAwaitStop_ConnectedHolder(t *testing.T) {
 	}
 }
 
-// If the response to the overwrite is late, the hedged request must not take its effect for a new
-// holder. A real new holder is left alone.
+// If the response to the overwrite is late, the hedged request must not mistake the first request's
+// write for a new holder. A real new holder is left alone.
 func TestChange_Duplicate(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
 		s := newScene(t, 1, time.Minute)

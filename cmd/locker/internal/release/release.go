@@ -1,4 +1,4 @@
-// Package release takes a lock from its holder without letting two holders work at the same time.
+// Package release force-releases a lock without letting two holders work at the same time.
 package release
 
 import (
@@ -27,13 +27,14 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// TakeAway takes a lock from its holder, or from all its readers, unless they have changed. No
-// other client may acquire the lock before they have noticed the loss, so TakeAway overwrites their
-// keys under its own lease and revokes that later. If this program is killed meanwhile, the lock is
-// released when that lease expires.
+// TakeAway force-releases a lock from its holder, or from all its readers, skipping any that have
+// changed since they were read. No other client may acquire the lock before the holders have
+// noticed the loss, so TakeAway overwrites their keys under a temporary lease, waits, and then
+// revokes that lease. If this program is killed meanwhile, the lock is released when the lease
+// expires.
 //
 // If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
-// then, except on etcd versions whose quota ignores nested transactions.
+// in that state, except on etcd versions whose quota ignores nested transactions.
 func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	limit := func() etcd.Limit { return c.Etcd.Within(context.Background()) }
 	ttls, within := map[int64]time.Duration{}, stopGrace
@@ -60,7 +61,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 		switch err := change(c, h, op); {
 		case err == nil:
 			taken++
-		case exit.StatusOf(err) == exit.Denied: // other readers may still be there
+		case exit.StatusOf(err) == exit.Denied: // this holder changed, but other readers may remain
 			gone = err
 		default:
 			return err
@@ -97,13 +98,14 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	return interrupted()
 }
 
-// finishFirst lets this program go on after a signal, because the lock would stay taken for longer
-// than the lease of a dead holder. The next signal ends it. interrupted stops that, and returns the
-// first signal as an error.
+// finishFirst keeps this program running after a first SIGINT or SIGTERM, because exiting early
+// would leave the lock held for longer than a dead holder's lease would. A second signal kills the
+// program. interrupted restores the default handling, and returns the first signal, if any, as an
+// error.
 func finishFirst(within time.Duration) (interrupted func() error) {
 	signals, done := make(chan os.Signal, 1), make(chan struct{})
 	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
-	var err error // guarded by listening
+	var err error // written by the goroutine; read only after listening.Wait
 	var listening sync.WaitGroup
 	listening.Go(func() {
 		select {
@@ -122,7 +124,7 @@ func finishFirst(within time.Duration) (interrupted func() error) {
 	}
 }
 
-// NewHolderError reports that a lock was left alone because its holder has changed.
+// NewHolderError returns the error for a lock that was not released because its holder changed.
 func NewHolderError(h state.Holder) error {
 	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s was not released because its holder has changed", show.Text(cmp.Or(h.RWLock, h.Name)))}
 }
@@ -130,8 +132,9 @@ func NewHolderError(h state.Holder) error {
 // Delete deletes a key without a lease, unless it has changed since it was read.
 func Delete(c *connect.Conn, h state.Holder) error { return change(c, h, keys.Delete(h.Name)) }
 
-// Detached releases a detached lock and hands it to the first waiter, unless its token has changed
-// since it was read. Unlike [TakeAway], it doesn't wait, because no client would notice the loss.
+// Detached releases a detached lock and hands it off to the first waiter, unless its token has
+// changed since it was read. Unlike [TakeAway], it doesn't wait, because no client would notice the
+// loss.
 func Detached(c *connect.Conn, h state.Holder) error {
 	err := c.Locks.Release(context.Background(), h.Name, h.Token)
 	if errors.Is(err, locker.ErrLost) {
@@ -140,7 +143,7 @@ func Detached(c *connect.Conn, h state.Holder) error {
 	return c.Explain(err)
 }
 
-// change overwrites or deletes the key of a lock, unless its holder has changed.
+// change applies op, which overwrites or deletes a lock's key, unless the holder has changed.
 func change(c *connect.Conn, h state.Holder, op *pb.RequestOp) error {
 	r := c.Etcd.CommitAlone(c.Etcd.Within(context.Background()), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),

@@ -25,7 +25,8 @@ func detach(t *testing.T, server *lockertest.Server, operator *connect.Conn) sta
 	return h
 }
 
-// A lock that changed hands after it was read is left alone, even if it is detached again.
+// A lock that changed hands after it was read is left alone, even if the new holder detached it
+// too.
 func TestDetached_NewHolder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)

@@ -22,8 +22,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/multilock"
 )
 
-// take connects to etcd and takes all locks. On an error nothing is held. An outage of etcd during
-// the wait is no error. With -wait that is also true of the connection.
+// acquireWithRetry connects to etcd and acquires all locks. If it fails, no locks are held. Unless
+// -try is set, it retries after an etcd outage during the wait. With -wait, it also retries the
+// initial connection.
 func acquireWithRetry(ctx context.Context, settings *connect.Settings, o Options) (*held, error) {
 	waiting := ctx
 	if o.wait > 0 {
@@ -42,7 +43,8 @@ func acquireWithRetry(ctx context.Context, settings *connect.Settings, o Options
 		if !again && !say.disabled {
 			say.say("retrying: " + strings.TrimPrefix(err.Error(), "locker: "))
 		}
-		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute))) // etcd may be busy with the logins of other runs
+		// Allow more time to connect, because etcd may be busy authenticating other clients.
+		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute)))
 		select {
 		case <-time.After(etcd.MaxBackoff):
 		case <-waiting.Done():
@@ -51,9 +53,10 @@ func acquireWithRetry(ctx context.Context, settings *connect.Settings, o Options
 	}
 }
 
-// transient reports whether the locks may be there for another attempt after an error.
+// transient reports whether retrying after err might acquire the locks.
 func transient(err error) bool {
-	if f := (exit.Failure{}); errors.As(err, &f) { // its status means nothing: -busy-status can choose any
+	// A Failure's status is no guide, because -busy-status can set it to anything.
+	if f := (exit.Failure{}); errors.As(err, &f) {
 		return f.Transient
 	}
 	switch exit.StatusOf(err) {
@@ -66,15 +69,17 @@ func transient(err error) bool {
 }
 
 func acquireAll(waiting context.Context, settings *connect.Settings, o Options, say *announcer) (h *held, connected bool, err error) {
-	life, end := context.WithCancel(context.Background()) // of the client: the end of the wait ends it only while it connects
+	// life is the client's context. The end of the wait cancels it only while connecting.
+	life, end := context.WithCancel(context.Background())
 	stop := context.AfterFunc(waiting, end)
 	c, err := settings.Connect(life, time.Duration(o.ttl))
-	if !stop() && err == nil { // the wait has ended the client that has just connected
+	if !stop() && err == nil { // the wait ended and canceled the client just as it connected
 		err = errors.Join(context.Cause(waiting), c.Close())
 	}
 	if err != nil {
 		end()
-		if waiting.Err() != nil && exit.StatusOf(err) != exit.Unreachable { // err says that the client was closed
+		// err only reports that the client was closed, so replace it with the real reason.
+		if waiting.Err() != nil && exit.StatusOf(err) != exit.Unreachable {
 			err = settings.Explain(etcd.After(waiting.Err(), etcd.LastAttempt(err)))
 		}
 		return nil, false, err
@@ -83,7 +88,7 @@ func acquireAll(waiting context.Context, settings *connect.Settings, o Options, 
 	t := acquirer{held: h, ctx: waiting, o: o, say: say, names: slices.Sorted(slices.Values(o.names)), tried: make([]tried, len(o.names))}
 	if _, err = multilock.Acquire(len(t.names), &t); err == nil {
 		t.keep(len(t.names))
-		err = context.Cause(t.lost) // of a lock that was lost while the run took the others
+		err = context.Cause(t.lost) // non-nil if one lock was lost while acquiring the others
 	}
 	if err == nil && !o.tick.IsZero() {
 		h.job, err = h.readJob(waiting, o)
@@ -97,14 +102,14 @@ func acquireAll(waiting context.Context, settings *connect.Settings, o Options, 
 	return h, true, nil
 }
 
-// taking acquires the locks of one run, for multilock.Acquire.
+// An acquirer acquires the locks of one run on behalf of [multilock.Acquire].
 type acquirer struct {
 	*held
-	ctx   context.Context // of the wait
+	ctx   context.Context // bounds the wait
 	o     Options
 	say   *announcer
-	names []string // in the order in which all clients acquire them
-	tried []tried  // what Try has acquired, by its place in names
+	names []string // sorted, the order in which all clients acquire them
+	tried []tried  // the results of Try and Wait, indexed like names
 }
 
 type tried struct {
@@ -112,7 +117,7 @@ type tried struct {
 	other  string // see otherKind
 }
 
-// Wait takes one more lock. The wait ends if one of the earlier locks is lost.
+// Wait blocks until it acquires lock i. It gives up if one of the earlier locks is lost.
 func (t *acquirer) Wait(i int) error {
 	t.keep(i)
 	name := t.names[i]
@@ -136,7 +141,9 @@ func (t *acquirer) Wait(i int) error {
 	case errors.As(r.Err, &denied) && t.o.try:
 		text, detached := t.holderText(t.ctx, name, queue, t.o)
 		return t.denied(t.ctx, t.o, text, detached)
-	case errors.As(r.Err, &denied) && t.ctx.Err() != nil: // otherwise etcd does not answer any more
+	// The wait timed out or was canceled. LockDenied before then means that etcd has stopped
+	// responding, which the next case reports.
+	case errors.As(r.Err, &denied) && t.ctx.Err() != nil:
 		return t.denied(t.ctx, t.o, strings.TrimPrefix(denied.Error(), "locker: "), false)
 	case r.Msg != locker.Success:
 		return t.Explain(r.Err)
@@ -147,12 +154,12 @@ func (t *acquirer) Wait(i int) error {
 	return nil
 }
 
-// Try takes a lock that is free.
+// Try acquires lock i if it is free.
 func (t *acquirer) Try(i int) bool {
 	now := t.o
 	now.try = true
 	lock, queue := t.lockFunc(t.names[i], now)
-	if t.heldByCallers(t.ctx, queue, t.o) { // Wait says so
+	if t.heldByCallers(t.ctx, queue, t.o) { // Wait will report the deadlock
 		return false
 	}
 	r := lock(t.ctx, t.o.value)
@@ -163,14 +170,14 @@ func (t *acquirer) Try(i int) bool {
 	return true
 }
 
-// Release releases a lock that Try has taken. It does not wait for etcd: after a signal, a silent
-// one must not keep this program for longer than releaseAll does.
+// Release releases a lock that Try acquired. It doesn't wait for the response, so that after a
+// signal an unresponsive etcd cannot delay the exit for longer than releaseAll allows.
 func (t *acquirer) Release(i int) {
-	r := t.tried[i].report // Try may replace it meanwhile
-	go r.Unlock()          // Close ends it, at the latest
+	r := t.tried[i].report // copy it, because a later Try may overwrite it
+	go r.Unlock()          // returns when the client is closed, at the latest
 }
 
-// keep notes that the run holds the first n locks.
+// keep records that the run holds the first n locks.
 func (t *acquirer) keep(n int) {
 	for i := len(t.reports); i < n; i++ {
 		r, name := t.tried[i].report, t.names[i]
@@ -185,9 +192,9 @@ func (t *acquirer) keep(n int) {
 	}
 }
 
-// denied returns the error of a run whose lock is already held. If the job is overdue, the error
-// has a message even with -busy-status, because the holder keeps all hosts from running the job.
-// detached reports whether the lock is known to be detached, and so has no process that could hang.
+// denied returns the error for a lock that is already held. If the job is overdue, the error has a
+// message even with -busy-status, because the holder keeps all hosts from running the job. detached
+// reports whether the lock is known to be detached, and so has no process that could hang.
 func (h *held) denied(ctx context.Context, o Options, text string, detached bool) error {
 	last := h.overdue(ctx, o)
 	switch {
@@ -201,9 +208,9 @@ func (h *held) denied(ctx context.Context, o Options, text string, detached bool
 	return exit.Failure{Status: o.busy, Text: text + ": it last succeeded " + last}
 }
 
-// otherKind returns a client that holds the lock of a name while this run is a reader or a writer
-// of that name, or the other way round. It costs one read. A run does not wait for such a client,
-// whereas flock has one kind of lock only.
+// otherKind returns a client that holds name as a plain lock while this run holds it as a
+// read-write lock, or vice versa, or "" if there is none. It costs one read. The two kinds don't
+// exclude each other, which surprises users of flock, where there is only one kind.
 func (h *held) otherKind(ctx context.Context, name string, o Options) string {
 	switch {
 	case o.slots > 0:
@@ -219,8 +226,8 @@ func (h *held) otherKind(ctx context.Context, name string, o Options) string {
 	return ""
 }
 
-// locking returns the function that acquires what the flags of a run mean by a name, and the name
-// under which clients wait for that, as in locker.Holder.
+// lockFunc returns the function that acquires name as the kind of lock that the flags select, and
+// the name of that lock's queue, as in locker.Holder.
 func (h *held) lockFunc(name string, o Options) (lock func(ctx context.Context, value string) locker.Report, queue string) {
 	locks := h.Locks
 	if o.try {
@@ -237,8 +244,8 @@ func (h *held) lockFunc(name string, o Options) (lock func(ctx context.Context, 
 	return func(ctx context.Context, value string) locker.Report { return locks.LockWait(ctx, name, value, nil) }, name
 }
 
-// holderText says who holds a lock that was not free, or that no slot was free. It also reports
-// whether the lock is detached.
+// holderText describes who holds a lock that could not be acquired, or reports that no slot was
+// free. detached reports whether the lock is detached.
 func (h *held) holderText(ctx context.Context, name, queue string, o Options) (text string, detached bool) {
 	if o.slots > 0 {
 		return fmt.Sprintf("none of the %d slots of %s is available", o.slots, show.Text(name)), false
@@ -260,9 +267,10 @@ func (h *held) holderText(ctx context.Context, name, queue string, o Options) (t
 	return fmt.Sprintf("%s is held by %s", show.Text(name), holders[0]), false
 }
 
-// heldByCallers reports whether this run would wait for a `locker run` that has started it. These
-// hold the lock, all slots of the semaphore, or the readers/writer lock. Even a reader must not
-// wait while its caller reads, because it may wait for a writer that waits for the caller.
+// heldByCallers reports whether this run would deadlock by waiting for its own `locker run`
+// ancestors, because they hold the lock, every slot of the semaphore, or the read-write lock. Even
+// a reader must not wait while its caller holds a read lock, because it could queue behind a writer
+// that is waiting for the caller.
 func (h *held) heldByCallers(ctx context.Context, queue string, o Options) bool {
 	callers := map[string]bool{}
 	for _, entry := range append(strings.Fields(os.Getenv(heldVariable)), proc.AncestorsEnv(heldVariable)...) {

@@ -16,8 +16,8 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// A run that gives back one of several locks does not wait for a silent etcd. Otherwise a signal
-// would not end it in time.
+// Releasing one of several locks must not wait for an unresponsive etcd, or a signal could not stop
+// the run in time.
 func TestAcquirer_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
@@ -32,7 +32,7 @@ func TestAcquirer_UnresponsiveEtcd(t *testing.T) {
 	})
 }
 
-// With -try, a run says when a detached lock expires. If the job is overdue, it doesn't blame a
+// With -try, a run reports when a detached lock expires. If the job is overdue, it doesn't blame a
 // hung holder.
 func TestAcquirer_Detached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -16,21 +16,23 @@ import (
 )
 
 const (
-	announceInterval = time.Second     // between two reads of the queue
-	repeatInterval   = 5 * time.Minute // between two lines: CI services end a job that is silent for ten minutes
+	announceInterval = time.Second // between reads of the queue
+	// repeatInterval is the longest time between two lines, because CI services kill a job that
+	// prints nothing for ten minutes.
+	repeatInterval = 5 * time.Minute
 )
 
-// An announcer says what a run waits for, on a terminal or with -verbose. Its methods say, follow
-// and acquired are called by one goroutine at a time.
+// An announcer reports what `locker run` is waiting for, on a terminal or with -verbose. It is not
+// safe for concurrent use.
 type announcer struct {
 	disabled bool
-	waiting  string        // the lock or semaphore that a line has named, and that is not held yet
-	began    time.Time     // when the wait for it began
-	written  chan struct{} // closed when the last line is written
+	waiting  string        // the lock or semaphore last announced, until it is acquired
+	began    time.Time     // when the current wait began
+	written  chan struct{} // closed once the latest line has been written
 }
 
-// say writes a line after the earlier ones. It does not wait for that: a terminal may be stopped,
-// and a pipe full.
+// say writes a line to standard error, after any earlier ones. It doesn't wait for the write, which
+// can block on a stopped terminal or a full pipe.
 func (a *announcer) say(text string) {
 	earlier, written := a.written, make(chan struct{})
 	a.written = written
@@ -43,8 +45,8 @@ func (a *announcer) say(text string) {
 	}()
 }
 
-// acquired ends what follow has said. Otherwise the last line in the log of a host would name
-// another host as the holder.
+// acquired reports the end of a wait that follow has announced, so that the last line in this
+// host's log doesn't name another host as the holder.
 func (a *announcer) acquired() {
 	if a.waiting != "" {
 		a.say("acquired " + a.waiting + " after " + a.waited())
@@ -55,7 +57,7 @@ func (a *announcer) acquired() {
 // waited returns how long the wait has lasted.
 func (a *announcer) waited() string { return time.Since(a.began).Round(time.Second).String() }
 
-// place says how many clients will get a lock before this program.
+// place describes this program's position in the queue.
 func place(c *connect.Conn, waiters []keys.Waiter) string {
 	own := c.Etcd.Leases()
 	before := slices.IndexFunc(waiters, func(w keys.Waiter) bool {
@@ -70,9 +72,9 @@ func place(c *connect.Conn, waiters []keys.Waiter) string {
 	return fmt.Sprintf("%d ahead in the queue", before)
 }
 
-// follow says who holds a lock, and how many clients are before this program in the queue, until
-// stop is called. Of several readers it names the first. slots is 0 for a lock. For a semaphore
-// follow does not name the holders.
+// follow reports who holds a lock and how many waiters are ahead of this program, until stop is
+// called. It names only the first of several readers, and none of a semaphore's holders. slots is
+// the semaphore's size, or 0 for a lock.
 func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue string, slots int) (stop func()) {
 	if a.disabled {
 		return func() {}
@@ -81,7 +83,7 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 	if slots > 0 {
 		what = "a slot of " + what
 	}
-	if a.began.IsZero() { // otherwise an outage has interrupted the wait
+	if a.began.IsZero() { // keep the start time when resuming after an outage
 		a.began = time.Now()
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -89,7 +91,7 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 	following.Go(func() {
 		ticks := time.NewTicker(announceInterval)
 		defer ticks.Stop()
-		var since string // when the holder has acquired the lock, if that was during this wait
+		var since string // when the holder acquired the lock, if that was during this wait
 		var token int64
 		said := time.Now()
 		for last := ""; ; {
@@ -99,11 +101,12 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 				return
 			}
 			var h state.Holder
-			var holder, rest string // empty if nothing is known
+			var holder, rest string // empty if unknown
 			holders, waiters, err := state.HoldersOf(ctx, c, queue)
 			if err == nil && len(holders) > 0 && len(waiters) > 0 {
 				h = holders[0]
-				if token != 0 && token != h.Token && h.Mode != state.Reading { // the next reader has begun long ago
+				// Skip readers, because the next one in the list may have held the lock all along.
+				if token != 0 && token != h.Token && h.Mode != state.Reading {
 					since = time.Now().Format(" since 15:04")
 				}
 				token = h.Token

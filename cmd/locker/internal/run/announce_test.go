@@ -14,8 +14,8 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// A long wait writes a line every five minutes, even if nothing changes, and says at its end how
-// long it has lasted. CI services end a job that is silent for ten minutes.
+// A long wait prints a line every five minutes even if nothing changes, because CI services kill a
+// job that prints nothing for ten minutes. The last line reports how long the wait took.
 func TestAnnouncer(t *testing.T) {
 	stderr := captureStderr(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -26,7 +26,7 @@ func TestAnnouncer(t *testing.T) {
 		waiting.Go(func() { waiter.Locks.LockWait(t.Context(), "job", "second", nil) })
 		stop := say.follow(t.Context(), waiter, "job", "job", 0)
 		time.Sleep(6 * time.Minute)
-		server.Freeze() // ends the wait, and the run tries again
+		server.Freeze() // makes the wait fail, after which `locker run` would retry
 		waiting.Wait()
 		stop()
 		stop = say.follow(t.Context(), waiter, "job", "job", 0)
@@ -43,8 +43,8 @@ locker: acquired job after 12m\d+s
 $`, stderr())
 }
 
-// A run that waits for a detached lock says when the lock expires, but the countdown alone doesn't
-// cause a new line.
+// A run that waits for a detached lock reports when the lock expires, but the countdown alone
+// doesn't cause a new line.
 func TestAnnouncer_Detached(t *testing.T) {
 	stderr := captureStderr(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -18,30 +18,30 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 )
 
-// held has the locks of one run.
+// held is the set of locks that one `locker run` holds.
 type held struct {
 	*connect.Conn
-	reports []locker.Report // in the order in which they were taken
-	tokens  []int64         // in the order of the command line
-	lost    context.Context // ends when one of them is not held any more
+	reports []locker.Report // in acquisition order
+	tokens  []int64         // in command-line order
+	lost    context.Context // canceled when any of the locks is no longer held
 	forget  []context.CancelFunc
-	job     job.Job          // read under the lock, if the run has a tick
-	signals <-chan os.Signal // for this program, after the wait
-	hurry   bool             // a signal has ended the command, or asks this program to end
-	over    chan struct{}    // closed when the time that hurry leaves is over; see atEnd
-	failed  bool             // the run ends with an error that is printed
+	job     job.Job          // read while holding the lock, if the run has a tick
+	signals <-chan os.Signal // signals that this program receives after the wait
+	hurry   bool             // a signal killed the command or asked this program to exit
+	over    chan struct{}    // closed cleanupTimeout after atEnd first sees hurry
+	failed  bool             // the run has failed with an error that will be printed
 }
 
-// heldVariable has the locks, slots, readers and writers that the callers of a command hold, as
-// TOKEN:KEY with the key escaped as in a URL. So a nested `locker run` finds the lock that it would
-// wait for in vain.
+// heldVariable lists the locks, slots, and read and write locks that a command's callers hold, as
+// TOKEN:KEY entries with URL-escaped keys. A nested `locker run` uses it to detect that waiting
+// would deadlock.
 const heldVariable = "LOCKER_HELD"
 
 func heldEntry(token int64, key string) string {
 	return fmt.Sprintf("%d:%s", token, url.QueryEscape(key))
 }
 
-// environment returns the environment of the command.
+// environment returns the command's environment.
 func (h *held) environment(o Options) []string {
 	all := strings.Fields(os.Getenv(heldVariable))
 	for _, r := range h.reports {
@@ -65,12 +65,14 @@ func (h *held) remaining() time.Duration {
 	return least
 }
 
-// releasing bounds what atEnd does after a signal. With the time for what a command leaves behind,
-// a run ends within 5 s then: `docker stop` kills after 10 s.
+// cleanupTimeout bounds the total time that [atEnd] waits after a signal. Together with the time
+// allowed for processes that the command leaves behind, it lets `locker run` exit within 5 s, well
+// before `docker stop` kills it at 10 s.
 const cleanupTimeout = 3 * time.Second
 
-// atEnd calls f, a part of the end of a run, and reports whether f has ended. After a signal, all
-// parts together have the time of releasing. Then the process ends, and f with it.
+// atEnd calls f, one of the cleanup steps of a run, and reports whether f returned. After a signal,
+// all steps together get cleanupTimeout. If that expires, f is left running until the process
+// exits.
 func atEnd[T any](h *held, f func() T) (result T, ended bool) {
 	results := make(chan T, 1)
 	go func() { results <- f() }()
@@ -91,8 +93,8 @@ func atEnd[T any](h *held, f func() T) (result T, ended bool) {
 	}
 }
 
-// releaseAll releases all locks. Its error says that one was lost before. If etcd does not answer,
-// the locks come free with their lease.
+// releaseAll releases all locks, and returns an error if one had already been lost. If etcd doesn't
+// respond, the locks are released when their lease expires.
 func (h *held) releaseAll() (lost error) {
 	type result struct{ lost, releaseErr error }
 	r, ended := atEnd(h, func() (r result) {

@@ -18,12 +18,12 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// runOnce runs a command, unless a run for its tick or a later one has finished. A run without a
-// tick is not recorded.
+// runOnce calls run, unless the job has already completed this tick or a later one. Nothing is
+// recorded for a run without a tick.
 //
-// The record is the one that locker.Client.Once writes, so programs and commands can share the
-// ticks of a job. Client.Once does not serve a run, which may be a writer, has a place in the
-// queue, and does not compare numbers with times.
+// The record is the same one that locker.Client.Once writes, so Go programs and the CLI can share a
+// job. The CLI can't use Client.Once itself, because a run may hold a write lock, waits in the
+// queue, and doesn't compare numeric ticks with times.
 func (h *held) runOnce(o Options, run func() error) error {
 	if o.tick.IsZero() {
 		return run()
@@ -53,9 +53,9 @@ func (h *held) runOnce(o Options, run func() error) error {
 	return nil
 }
 
-// laterThan says that the last finished tick is later than the one of a run. Then the hosts
-// disagree about the time, or the ticks begin again, as the number of a week does in January. The
-// job would not run for a year.
+// laterThan returns text for a message if the last completed tick is later than this run's, and ""
+// otherwise. That happens if the hosts disagree about the time, or if the ticks wrap around, as
+// week numbers do in January, which would keep the job from running for a year.
 func (o *Options) laterThan(last time.Time) string {
 	switch {
 	case !last.After(o.tick):
@@ -71,7 +71,8 @@ func (o *Options) laterThan(last time.Time) string {
 // overdue describes the job's last success if no run finished in the previous interval, and returns
 // "" otherwise.
 func (h *held) overdue(ctx context.Context, o Options) string {
-	if o.every <= cli.Duration(time.Hour) || errors.Is(ctx.Err(), context.Canceled) { // a short job is often late, and a signal has ended the wait
+	// Skip frequent jobs, which are often late, and waits that a signal interrupted.
+	if o.every <= cli.Duration(time.Hour) || errors.Is(ctx.Err(), context.Canceled) {
 		return ""
 	}
 	last, err := state.Job(context.Background(), h.Conn, o.names[0])
@@ -87,7 +88,8 @@ func (h *held) overdue(ctx context.Context, o Options) string {
 func (h *held) finish(o Options, began time.Time) error {
 	next := h.job.Next // a Schedule of the same job still expects its next tick
 	if every := time.Duration(o.every); every > 0 {
-		next = job.TickOf(o.tick.Add(every+every/2), every, time.Duration(o.from)) // not all local days have 24 hours
+		// Aim for the middle of the next interval, because not all local days have 24 hours.
+		next = job.TickOf(o.tick.Add(every+every/2), every, time.Duration(o.from))
 	} else if job.IsNumber(o.tick) {
 		next = time.Time{}
 	}
@@ -136,5 +138,5 @@ func (h *held) readJob(ctx context.Context, o Options) (last job.Job, err error)
 	return last, err
 }
 
-// forgetting returns the command that deletes the last finished tick.
+// resetCommand returns the command line that deletes a job's last completed tick.
 func (h *held) resetCommand(job string) string { return h.Command("release -force", keys.Tick(job)) }

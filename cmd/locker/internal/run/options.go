@@ -18,17 +18,17 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// Options are the flags of run.
+// Options holds the flags and arguments of `locker run`.
 type Options struct {
 	wait, ttl, grace  cli.Duration
 	every, from       cli.Duration
 	try, verbose      bool
-	waitSet, ttlSet   bool // the flags were given; wait is 0 otherwise
-	leave             bool // what the command leaves behind goes on
-	shared, exclusive bool // a reader or a writer of a readers/writer lock
-	slots             int  // of the semaphore; 0 for locks
-	busy              int  // the exit status if a lock is taken
-	quiet             bool // and nothing is printed then
+	waitSet, ttlSet   bool // whether -wait and -ttl were given
+	leave             bool // don't kill the processes that the command leaves behind
+	shared, exclusive bool // acquire a read lock or a write lock
+	slots             int  // the semaphore's size; 0 for a lock
+	busy              int  // the exit status if a lock is already held
+	quiet             bool // print nothing if a lock is already held
 	forceNames        bool // skip the checks for a missing -- and for typographic dashes
 	tick              time.Time
 	value             string
@@ -95,10 +95,10 @@ func (o *Options) setTick(text string) (err error) {
 	return err
 }
 
-// talks reports whether a run says what it waits for, and why it does nothing.
+// isVerbose reports whether to explain what a run is waiting for, and why it skips the command.
 func (o *Options) isVerbose() bool { return o.verbose || terminal.Is(os.Stderr) }
 
-// denied is the failure of a run whose lock is taken.
+// denied returns the error for a lock that is already held.
 func (o *Options) denied(text string) error {
 	if o.quiet {
 		text = ""
@@ -106,7 +106,7 @@ func (o *Options) denied(text string) error {
 	return exit.Failure{Status: o.busy, Text: text}
 }
 
-// complete checks the flags and the arguments, and fills in what was not given.
+// complete validates the flags and arguments, and fills in the defaults.
 func (o *Options) complete(args []string, defaultValue string) error {
 	if err := o.split(args); err != nil {
 		return err
@@ -119,14 +119,15 @@ func (o *Options) complete(args []string, defaultValue string) error {
 	}
 	if !o.ttlSet {
 		o.ttl = cli.Duration(15 * time.Second)
-		if o.every > 0 || !o.tick.IsZero() { // after a loss, another host repeats the job
+		// A job gets a longer TTL, because losing the lock makes another host repeat it.
+		if o.every > 0 || !o.tick.IsZero() {
 			o.ttl = cli.Duration(time.Minute)
 		}
 	}
 	if o.grace == 0 {
 		o.grace = o.ttl / 3
 	}
-	o.try = o.try || o.waitSet && o.wait == 0 // as flock -w 0
+	o.try = o.try || o.waitSet && o.wait == 0 // like flock -w 0
 	switch {
 	case slices.Contains(o.names, ""):
 		return exit.Usagef("lock name must not be empty")
@@ -154,7 +155,8 @@ func (o *Options) complete(args []string, defaultValue string) error {
 		return exit.Usagef("-ttl %v must be a whole number of seconds, at least 2", o.ttl)
 	case o.grace < 0:
 		return exit.Usagef("-grace %v must not be negative", o.grace)
-	case o.grace > o.ttl*2/5: // what is left must be enough for a renewal, and for another try
+	// The rest of the TTL must leave time for a keepalive and one retry.
+	case o.grace > o.ttl*2/5:
 		most := o.ttl * 2 / 5
 		return exit.Usagef("-grace %v must be at most %v (2/5 of -ttl %v)", o.grace, most, o.ttl)
 	}
@@ -162,7 +164,8 @@ func (o *Options) complete(args []string, defaultValue string) error {
 }
 
 // unitWarnings returns warnings for bare numbers that were probably meant as hours. Cron mails any
-// output, so numbers above 24, which are more likely to be seconds, are only reported if verbose.
+// output, so numbers above 24, which are more likely to be seconds, are reported only if verbose is
+// set.
 func (o *Options) unitWarnings(verbose bool) (warnings []string) {
 	suspects := []cli.MissingUnit{o.everyUnit}
 	if time.Duration(o.fromUnit.Hours)*time.Hour < time.Duration(o.every) { // valid as hours too

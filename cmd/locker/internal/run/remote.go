@@ -8,9 +8,9 @@ import (
 	"strings"
 )
 
-// remotePrograms maps programs that run a command on another host or in a container to the
-// arguments that they take before a -- of their own. Flags need no pattern, since they are never
-// accepted as lock names.
+// remotePrograms maps programs that run a command on another host or in a container to a pattern
+// for the arguments that precede their own --. Flags need no pattern, since they are never accepted
+// as lock names.
 var remotePrograms = map[string]*regexp.Regexp{
 	"ssh": anyHost, "autossh": anyHost, "mosh": anyHost, "rsh": anyHost,
 

@@ -24,8 +24,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 )
 
-// Run is `locker run`. If Ctrl-C has ended the command or the wait, it also ends this
-// program, and a script that has started it.
+// Run implements `locker run`. If Ctrl-C interrupted the command or the wait, Run kills this
+// program with SIGINT, so that a calling script stops too.
 func Run(settings *connect.Settings, o Options, args []string) error {
 	interrupts := make(chan os.Signal, 1)
 	guard.Notify(interrupts, unix.SIGINT)
@@ -41,11 +41,13 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 		return err
 	}
 	if _, err := guard.Executable(o.argv[0]); err != nil {
-		return guard.NotRun(err) // before the wait
+		return guard.NotRun(err) // fail before waiting for the locks
 	}
-	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE) // or else a message to a closed pipe ends this program
+	// Catch SIGPIPE, so that writing a message to a closed pipe doesn't kill this program.
+	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE)
 	signals := make(chan os.Signal, 16)
-	guard.Notify(signals, unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT) // the watchdog of systemd sends SIGABRT
+	// SIGABRT is what systemd's watchdog sends.
+	guard.Notify(signals, unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT)
 	began := false
 	defer func() {
 		if !began {
@@ -70,15 +72,15 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 	return err
 }
 
-// reportEmptied says that the output of a command that did not run is an empty file. In
-// `locker run NAME -- pg_dump >db.sql`, the shell empties the file before this program begins.
+// reportEmptied warns that the output file of a command that didn't run is now empty. In `locker
+// run NAME -- pg_dump >db.sql`, the shell truncates the file before this program starts.
 func reportEmptied() {
 	if file := proc.Emptied(); file != "" {
 		show.Notice("the command did not run, but the shell's redirection already truncated %s; to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'", file)
 	}
 }
 
-// acquire takes the locks. A signal ends the wait.
+// acquire acquires the locks. A signal interrupts the wait.
 func acquire(settings *connect.Settings, o Options, signals <-chan os.Signal) (*held, error) {
 	ctx, cancel := context.WithCancelCause(context.Background())
 	var listening sync.WaitGroup
@@ -102,9 +104,9 @@ func acquire(settings *connect.Settings, o Options, signals <-chan os.Signal) (*
 	return h, err
 }
 
-// runCommand runs the command until it and its descendants have ended. If the locks are about to be
-// lost, it ends them, and says so in its error. Otherwise the error says how the command has ended,
-// and is nil for exit status 0.
+// runCommand runs the command, and blocks until it and its descendants have exited. If the locks
+// are about to be lost, it terminates them and returns an error with the reason. In all other
+// cases, the error describes how the command exited, and is nil for exit status 0.
 func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 	g, err := guard.Start(o.argv, h.environment(o), o.leave)
 	if err != nil {
@@ -113,9 +115,9 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 	defer g.Stop()
 	ticks := time.NewTicker(guard.Interval)
 	defer ticks.Stop()
-	var over <-chan time.Time // the end of the grace
+	var over <-chan time.Time // fires when the grace period is over
 	for {
-		if err == nil { // after an error the guard keeps the deadline that it has
+		if err == nil { // after an error, the guard keeps its last deadline
 			var left time.Duration
 			if left, err = h.extendDeadline(o, g); err != nil {
 				err = fmt.Errorf("%s was terminated%s: %w", o.argv[0], o.sshWarning(), err)
@@ -123,7 +125,8 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 			}
 		}
 		passed := signals
-		if g.Deadline == 0 { // the first order lets the command begin
+		// Hold back signals until the first order has let the command start.
+		if g.Deadline == 0 {
 			passed = nil
 		}
 		select {
@@ -134,9 +137,10 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 			return err
 		case <-ticks.C:
 		case s := <-passed:
-			if s == unix.SIGTSTP { // by a terminal that the command does not have
+			// Ctrl-Z reached this process group, because the command isn't in the foreground.
+			if s == unix.SIGTSTP {
 				go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended)
-				unix.Kill(0, unix.SIGCONT) // a pager, for example
+				unix.Kill(0, unix.SIGCONT) // resume the rest of the group, such as a pager
 				continue
 			}
 			g.Pass(s.(syscall.Signal))
@@ -149,7 +153,8 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 	}
 }
 
-// elsewhere says that the work of a command goes on after its end.
+// sshWarning returns a warning if the command is ssh, whose remote command may keep running after
+// ssh is killed.
 func (o *Options) sshWarning() string {
 	if filepath.Base(o.argv[0]) != "ssh" || slices.Contains(o.argv, "-tt") {
 		return ""
@@ -157,8 +162,9 @@ func (o *Options) sshWarning() string {
 	return " (the remote command may still be running; use ssh -tt to prevent this)"
 }
 
-// noticed says that a signal has ended the command, and returns the error of that. It says nothing
-// of a signal that this program has passed on, nor of one that people send to end a command.
+// reportSignal prints a message if a signal terminated the command, and returns err unchanged. It
+// prints nothing if this program forwarded a request to exit, or if the signal is a routine way to
+// stop a command.
 func (h *held) reportSignal(command string, err error) error {
 	ended := exit.BySignal(0)
 	if !errors.As(err, &ended) || h.hurry || slices.Contains([]syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGPIPE}, syscall.Signal(ended)) {
@@ -172,11 +178,15 @@ func (h *held) reportSignal(command string, err error) error {
 	return err
 }
 
-// tend extends the deadline of the guard. The command begins with the first deadline. If no more
-// time is left than the grace, a command that has not begun waits for the next renewal. One that
-// has begun must end: err says why, and left is its time for that.
+// extendDeadline extends the guard's deadline, provided that the locks will be held for longer than
+// the grace period. The first deadline lets the command start.
+//
+// If too little time is left, a command that hasn't started waits for the next keepalive. A running
+// command is sent SIGTERM: err is the reason, and left is how long the command has to exit.
 func (h *held) extendDeadline(o Options, g *guard.Process) (left time.Duration, err error) {
-	deadline := proc.Clock() + h.remaining() // in this order: if this program is stopped in between, the deadline is too early, and not too late
+	// Read the clock first, so that a process pause between the two calls makes the deadline too
+	// early rather than too late.
+	deadline := proc.Clock() + h.remaining()
 	left = deadline - proc.Clock()
 	if left > time.Duration(o.grace) {
 		g.Extend(deadline)

@@ -10,7 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// RandomTexts returns texts of characters that mean something to a shell or a terminal.
+// RandomTexts returns n random strings, rich in characters that are special to a shell or a
+// terminal.
 func RandomTexts(n int) (texts []string) {
 	random := rand.New(rand.NewPCG(1, 1))
 	alphabet := []string{"a", "B", "7", " ", "\t", "\n", "'", `"`, `\`, "$", "`", "!", "(", ")", ";", "&", "|", "<", ">", "*", "?", "[", "{", "}", "~", "#", "=", "^", "-", "/",
@@ -25,7 +26,7 @@ func RandomTexts(n int) (texts []string) {
 	return texts
 }
 
-// Expand returns what a shell makes of words.
+// Expand returns the arguments that a shell expands words to.
 func Expand(t *testing.T, shell string, words []string) []string {
 	t.Helper()
 	cmd := exec.Command(shell)

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// Duration returns a time for people, such as 26h or 9d.
+// Duration formats a duration in a single unit, such as 26h or 9d.
 func Duration(d time.Duration) string {
 	switch {
 	case d < time.Minute:
@@ -33,7 +33,7 @@ func Remaining(d time.Duration) string {
 	return fmt.Sprintf("%dd%02dh", d/day, d%day/time.Hour)
 }
 
-// Lease returns a lease as etcdctl writes it, and 0 for none.
+// Lease formats a lease ID as etcdctl does, or returns "0" for no lease.
 func Lease(lease int64) string {
 	if lease == 0 {
 		return "0"

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Notice writes a line to standard error. It does not wait for long, because a terminal may be
-// stopped, and a pipe full.
+// Notice writes a line to standard error. It waits only briefly, because the write can block on a
+// stopped terminal or a full pipe.
 func Notice(format string, args ...any) {
 	written := make(chan struct{})
 	go func() {

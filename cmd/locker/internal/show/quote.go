@@ -1,5 +1,5 @@
-// Package show formats names, values and durations for people. Text that comes from users can
-// neither control a terminal nor run when it is pasted into a shell.
+// Package show formats names, values and durations for display. It quotes user-supplied text so
+// that the text can neither control a terminal nor run commands when pasted into a shell.
 package show
 
 import (
@@ -9,8 +9,8 @@ import (
 	"unicode/utf8"
 )
 
-// Text returns a name or value for a terminal. It is quoted if it has quotes or control
-// characters.
+// Text formats a name or value for a terminal, quoting it if it contains double quotes, backslashes
+// or unprintable characters.
 func Text(text string) string {
 	if quoted := strconv.Quote(text); quoted[1:len(quoted)-1] != text {
 		return quoted
@@ -18,20 +18,20 @@ func Text(text string) string {
 	return text
 }
 
-// Word returns a name as one word of a shell, so that a command with it may be pasted.
+// Word quotes a name as a single shell word, so that a command that contains it is safe to paste.
 func Word(name string) string {
 	switch {
 	case IsWord(name):
 		return name
 	case !isPrintable(name):
 		return "$'" + escaped(name) + "'"
-	case strings.ContainsAny(name, "\"\\$`!"): // which mean something between double quotes
+	case strings.ContainsAny(name, "\"\\$`!"): // these are special inside double quotes
 		return "'" + strings.ReplaceAll(name, "'", `'\''`) + "'"
 	}
 	return `"` + name + `"`
 }
 
-// IsWord reports whether a text is a word of a shell without quotes.
+// IsWord reports whether text is a single shell word that needs no quoting.
 func IsWord(text string) bool {
 	return text != "" && isPrintable(text) && !strings.ContainsAny(text, " \t\"'`\\$&|;<>()[]{}*?!~^") && text[0] != '#' && text[0] != '='
 }
@@ -40,7 +40,8 @@ func isPrintable(text string) bool {
 	return utf8.ValidString(text) && !strings.ContainsFunc(text, func(r rune) bool { return !strconv.IsPrint(r) })
 }
 
-// escaped returns a text with escapes that end no quotes, even in a shell that does not know them.
+// escaped escapes text for use inside $'...'. It uses only octal escapes, which can't close the
+// quotes even in a shell that doesn't support that syntax.
 func escaped(text string) string {
 	var b strings.Builder
 	for len(text) > 0 {

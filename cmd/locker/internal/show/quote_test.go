@@ -10,7 +10,8 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
 )
 
-// A name that is pasted into a shell is that name, and runs nothing. A terminal shows it as text.
+// A shell expands a quoted name to exactly that name and runs nothing, and the quoted form contains
+// no control characters.
 func TestWord(t *testing.T) {
 	texts := append(shelltest.RandomTexts(5000), "$(id)", "import/$(id>&2)", "~", "#1", "=ls", "it's", "\x1b]0;title\x07")
 	var words []string
@@ -25,7 +26,7 @@ func TestWord(t *testing.T) {
 	}
 }
 
-// A shell without $'...' gets another name, and runs nothing either.
+// A shell without $'...' gets the wrong name, but still runs nothing.
 func TestWord_OldShell(t *testing.T) {
 	for _, text := range shelltest.Expand(t, "sh", []string{Word("\x1b'$(echo ran)'`echo ran`\\'$(echo ran)")}) {
 		require.Contains(t, text, "$(echo ran)")

@@ -11,22 +11,22 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// A Holder is a lock as the command shows it. For a read-write lock, its fields follow from the
+// A Holder is a lock as the CLI displays it. For a read-write lock, its fields are derived from the
 // keys of all readers and writers together, so Mode is empty unless the client holds the lock.
 type Holder struct {
 	keys.Holder
-	Waiting int // the clients that wait for the lock, or for the whole readers/writer lock
+	Waiting int // number of waiters for the lock, or for the whole read-write lock
 
 	Lifetime Lifetime // zero if it was not read
 }
 
-// The modes of those who hold a readers/writer lock or wait for it, for scripts.
+// The modes of a read-write lock's holders and waiters, as they appear in JSON output.
 const (
 	Reading = "read"
 	Writing = "write"
 )
 
-// String names the holder for people.
+// String describes the holder for display.
 func (h Holder) String() string {
 	switch h.Mode {
 	case Reading:
@@ -37,7 +37,7 @@ func (h Holder) String() string {
 	return show.Text(h.Value)
 }
 
-// Label returns the name of the lock for people, which all its readers share.
+// Label returns the lock's display name, which is the same for all its readers.
 func (h Holder) Label() string {
 	if h.RWLock != "" && !h.IsPlain() {
 		return h.RWLock
@@ -45,7 +45,7 @@ func (h Holder) Label() string {
 	return h.Name
 }
 
-// Waiter returns a client that waits for the lock, with its mode.
+// Waiter converts one of the lock's waiters to a Holder that has only a value and a mode.
 func (h Holder) Waiter(w keys.Waiter) Holder {
 	client := Holder{Holder: keys.Holder{Value: w.Value}}
 	if h.RWLock != "" {
@@ -54,7 +54,8 @@ func (h Holder) Waiter(w keys.Waiter) Holder {
 	return client
 }
 
-// ModeOf splits a value that clients give to the door of a readers/writer lock.
+// ModeOf splits the value of a read-write lock's door, or of an entry in the door's queue, into the
+// mode and the caller's value.
 func ModeOf(value string) (mode, rest string) {
 	if rest, ok := strings.CutPrefix(value, keys.Reading); ok {
 		return Reading, rest
@@ -65,13 +66,14 @@ func ModeOf(value string) (mode, rest string) {
 	return "", value
 }
 
-// AsShown converts the result of [keys.Holders].
+// AsShown converts the result of [keys.Holders] for display.
 func AsShown(all []keys.Holder) (list []Holder) {
 	for len(all) > 0 {
 		name, isRW := keys.RWLockOf(all[0].Name)
 		if !isRW {
 			h := Holder{Holder: all[0], Waiting: len(all[0].Waiters)}
-			if of, ok := strings.CutSuffix(h.Semaphore, keys.Replicas("")); ok { // the value has the number of partitions
+			// A Share replica's value starts with the partition count, so strip that.
+			if of, ok := strings.CutSuffix(h.Semaphore, keys.Replicas("")); ok {
 				if _, _, value, ok := keys.ParseWaiter(keys.SlotQueue(of), h.Value); ok {
 					h.Value = value
 				}
@@ -88,18 +90,19 @@ func AsShown(all []keys.Holder) (list []Holder) {
 	return list
 }
 
-// sides returns the holders of a readers/writer lock, first come first. A client that has the door
-// may still wait: a writer for the readers before it, and a reader for a moment. Then it is the
-// first of the waiters, and the door has no holder.
+// sides returns the holders of a read-write lock in acquisition order. A client that holds the door
+// may still be waiting: a writer waits for earlier readers, and a reader holds the door only
+// briefly on its way in. Such a client is listed as the first waiter, and the door as having no
+// holder.
 func sides(name string, all []keys.Holder) (list []Holder) {
-	first := int64(math.MaxInt64) // the token of the first reader
+	first := int64(math.MaxInt64) // the lowest token among the readers
 	for _, h := range all {
 		if h.Name != keys.Door(name) {
 			first = min(first, h.Token)
 		}
 	}
 	writes, waiting := false, 0
-	for _, h := range all { // the door comes before the readers
+	for _, h := range all { // the door sorts before the reader keys
 		mode := Reading
 		if h.Name == keys.Door(name) {
 			atDoor := keys.Waiter{Value: h.Value, Lease: h.Lease, Since: h.Token}
@@ -108,10 +111,10 @@ func sides(name string, all []keys.Holder) (list []Holder) {
 				h.Waiters = slices.Insert(h.Waiters, 0, atDoor)
 				h.Value, h.Token, h.Lease, mode = "", 0, 0, ""
 			}
-		} else if writes { // this reader finds the writer, and gives up
+		} else if writes { // this reader will see the writer and back off
 			continue
 		}
-		waiting += len(h.Waiters) // all are at the door
+		waiting += len(h.Waiters) // only the door has waiters
 		h.RWLock, h.Mode = name, mode
 		list = append(list, Holder{Holder: h, Waiting: waiting})
 	}
@@ -119,8 +122,8 @@ func sides(name string, all []keys.Holder) (list []Holder) {
 	return list
 }
 
-// IsPlain reports whether the lock's key has no lease. No client holds the lock then, and none can
-// acquire it.
+// IsPlain reports whether the lock's key has no lease, in which case no client holds the lock and
+// none can acquire it.
 func (h Holder) IsPlain() bool { return h.Token != 0 && h.Lease == 0 }
 
 // IsDetached reports whether the lock is detached: no client renews it or watches it, and its value

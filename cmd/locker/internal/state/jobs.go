@@ -15,10 +15,10 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// jobLanes is how many jobs are read at a time if they can't be read in batches.
+// jobLanes is how many jobs are read concurrently if they can't be read in batches.
 const jobLanes = 32
 
-// Job reads one job. Its record is zero if it has none.
+// Job reads one job. If the job has no record, the result's Record is zero.
 func Job(ctx context.Context, c *connect.Conn, name string) (job.Job, error) {
 	jobs, err := Jobs(ctx, c, name)
 	if err != nil {

@@ -31,8 +31,8 @@ func Read(ctx context.Context, c *connect.Conn, s Selection) (Keyspace, error) {
 	return k, err
 }
 
-// Blockers returns the locks that have waiters but no key in k. Either a handoff is under way, or a
-// key without a lease blocks the lock, and only reading the key tells which.
+// Blockers returns the locks that have waiters but no key in k. Either a handoff is in progress or
+// a key without a lease blocks the lock, and only reading the key can tell which.
 func (k Keyspace) Blockers() (names []string) {
 	for key := range k.KVs {
 		if name, queued := keys.LockOf(key); queued && k.KVs[name] == nil && !keys.IsSlotQueue(name) {

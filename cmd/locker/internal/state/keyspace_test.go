@@ -19,8 +19,8 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// A plain key is a lock only if clients wait for it, or if its name was given. The key of a job is
-// none.
+// A key without a lease counts as a lock only if it has waiters or the user named it. A job's key
+// never does.
 func TestKeyspace_Plain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)

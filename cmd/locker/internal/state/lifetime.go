@@ -16,15 +16,16 @@ import (
 type Lifetime struct {
 	Granted time.Duration // the TTL; 0 if the lease no longer exists
 	Left    time.Duration // rounded down to seconds
-	Age     time.Duration // a lower bound for the time since the last keepalive
+	Age     time.Duration // a lower bound on the time since the last keepalive
 	Reset   bool          // an election reset the lease, and no keepalive has been seen since
 	Renewed bool          // the Tracker has seen a keepalive since the last election
 
 	Detached bool // the lease belongs to a detached lock, so no keepalives are expected
 }
 
-// Silent reports whether the holder is overdue. It sends a keepalive every third of the TTL, unless
-// it has crashed, is paused, or cannot reach etcd. A detached lock is never silent.
+// Unresponsive reports whether the holder's keepalive is overdue. A holder sends one every third of
+// the TTL, unless it has crashed, is paused, or cannot reach etcd. A detached lock is never
+// unresponsive.
 func (l Lifetime) Unresponsive() bool { return !l.Detached && l.Age > l.Granted/2 }
 
 // ExpiresIn returns the time until the lease expires unless it is renewed. It is capped at the TTL,
@@ -46,7 +47,7 @@ func (l Lifetime) String() string {
 }
 
 const (
-	leaseReadTimeout     = 2 * time.Second // bounds the reads of all leases together
+	leaseReadTimeout     = 2 * time.Second // for reading all leases together
 	leaseReadConcurrency = 8
 )
 
@@ -54,20 +55,20 @@ const (
 // lease, so a later expiry proves a keepalive only if there was no election between the two reads.
 // The zero value is ready to use. A Tracker is not safe for concurrent use.
 type Tracker struct {
-	term    uint64    // at the end of the last read
+	term    uint64    // the Raft term at the end of the last read
 	elected time.Time // when the term last changed
 	leases  map[int64]history
 }
 
-// A history is the last Lifetime of a lease, and what the next read is compared with.
+// A history is a lease's last [Lifetime], plus the state that the next read is compared with.
 type history struct {
 	Lifetime
 	read    time.Time
-	term    uint64    // in which expires was observed; 0 if it is not reliable
-	expires time.Time // without a keepalive or an election, the lease expires before this time
+	term    uint64    // the Raft term in which expires was observed; 0 if unreliable
+	expires time.Time // upper bound on the expiry, barring a keepalive or an election
 }
 
-// A sample is one response about a lease.
+// A sample is one LeaseTimeToLive response.
 type sample struct {
 	granted, left  time.Duration
 	sent, received time.Time
@@ -109,8 +110,8 @@ func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids
 	return lifetimes, nil
 }
 
-// next returns the history after a sample that was taken in a term, or in an unknown one if term is
-// 0. elected is when the last election was noticed.
+// next returns the history updated with a sample from the given Raft term, which is 0 if unknown.
+// elected is when the last election was noticed.
 func (h history) next(s sample, term uint64, elected time.Time) history {
 	if s.granted == 0 {
 		return history{}

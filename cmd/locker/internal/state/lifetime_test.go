@@ -21,7 +21,7 @@ const ttl = time.Minute
 func newClients(t *testing.T) (cluster *memetcd.Cluster, clients [2]*etcd.Client, links [2]*simnet.Link) {
 	cluster = memetcd.New(memetcd.Config{Members: 3})
 	t.Cleanup(cluster.Close)
-	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // delivers the messages that are still in flight
+	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // let in-flight messages arrive
 	network := simnet.New(cluster, 1)
 	for i, name := range []string{"observer", "holder"} {
 		links[i] = network.Link(name, time.Millisecond)
@@ -34,12 +34,13 @@ func newClients(t *testing.T) (cluster *memetcd.Cluster, clients [2]*etcd.Client
 	return cluster, clients, links
 }
 
-// An election resets every lease, which must make no dead holder look alive, and no live one dead.
+// An election resets every lease, which must not make a dead holder look alive or a live one look
+// dead.
 func TestTracker_Election(t *testing.T) {
 	for what, test := range map[string]struct {
 		dead     bool
 		election time.Duration
-		want     map[time.Duration]string // at some times, in seconds since the grant
+		want     map[time.Duration]string // keyed by seconds since the grant
 	}{
 		"alive":            {false, 45, map[time.Duration]string{44: `^\ds ago`, 46: "unknown", 58: "unknown", 62: `^\ds ago`, 98: `^1\ds ago`}},
 		"dead for long":    {true, 45, map[time.Duration]string{44: "unresponsive 4", 46: "unresponsive 4", 58: "unresponsive 5", 90: "unresponsive 1m"}},
@@ -67,8 +68,9 @@ func TestTracker_Election(t *testing.T) {
 	}
 }
 
-// The member that reports a lease may not know the term of the leader that reset it, so the read
-// after it has to reveal the election. A leader that is taking over reports an endless TTL.
+// The member that reports a lease may not know the term of the etcd leader that reset it, so the
+// read that follows has to reveal the election. A leader that is still taking over reports a
+// practically infinite TTL.
 func TestHistory_UnreliableSamples(t *testing.T) {
 	now := time.Now()
 	at := func(seconds, left time.Duration) sample {
@@ -94,7 +96,8 @@ func TestTracker_UnresponsiveEtcd(t *testing.T) {
 	})
 }
 
-// A detached lock counts down without ever becoming silent, and an election restarts the countdown.
+// A detached lock counts down without ever becoming unresponsive, and an election restarts the
+// countdown.
 func TestTracker_Detached(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
 		cluster, clients, _ := newClients(t)

@@ -12,8 +12,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// Lock reads the key and the queue of one lock, but not the locks below its name, of which there
-// may be thousands. Token is 0 if the key doesn't exist.
+// Lock reads the key and the queue of one lock, but not other locks prefixed by its name, of which
+// there may be thousands. Token is 0 if the key doesn't exist.
 func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
 	queue := name + keys.QueueInfix
 	kvs, err := read(ctx, c, keys.Get(name), keys.Page(queue, queue, 0))
@@ -24,13 +24,14 @@ func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
 	if h := AsShown(found)[0]; h.Token != 0 {
 		return h, nil
 	}
-	return Holder{Holder: found[0]}, nil // the lock is free, or a reader is passing through the door
+	// The lock is free, or a reader is passing through the door.
+	return Holder{Holder: found[0]}, nil
 }
 
-// HoldersOf returns the clients that hold a lock, the slots of a semaphore, or a read-write lock,
-// and those that wait for it, at one revision. queue is the name under which they wait: see
-// [keys.WaitOf]. A user who may not read these keys gets an empty result, because that user may
-// still use other kinds of locks.
+// HoldersOf returns the holders and waiters of a lock, a semaphore or a read-write lock, at one
+// revision. queue is the name of their queue; see [keys.WaitOf]. If the user may not read these
+// keys, the result is empty rather than an error, because that user may still use other kinds of
+// locks.
 func HoldersOf(ctx context.Context, c *connect.Conn, queue string) (holders []Holder, waiters []keys.Waiter, err error) {
 	var all []Holder
 	switch name, isRW := keys.RWLockOf(queue); {
@@ -63,7 +64,7 @@ func leased(ctx context.Context, c *connect.Conn, prefix string) ([]Holder, erro
 	return AsShown(keys.Holders(slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool { return kv.Lease == 0 }), "")), err
 }
 
-// read sends reads in one transaction and returns the keys that they found.
+// read sends ops in one transaction and returns the keys that they found.
 func read(ctx context.Context, c *connect.Conn, ops ...*pb.RequestOp) (kvs []*mvccpb.KeyValue, err error) {
 	r := c.Etcd.CommitAlone(c.Etcd.Within(ctx), &pb.TxnRequest{Success: ops})
 	for _, op := range r.Value.GetResponses() {

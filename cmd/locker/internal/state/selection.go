@@ -14,12 +14,12 @@ import (
 
 // A Selection is the set of names that the argument of list or top stands for.
 type Selection struct {
-	Prefix  string         // of all the names
-	pattern *regexp.Regexp // narrows them down; nil if the prefix is enough
+	Prefix  string         // shared by all selected names
+	pattern *regexp.Regexp // narrows the selection; nil if the prefix is enough
 }
 
-// Select interprets an argument as a prefix. If no lock or job begins with it, each * in it stands
-// for any text. Only an argument with a * costs a request.
+// Select interprets an argument as a prefix. If no lock or job begins with it, each * in it is a
+// wildcard. Select sends requests only if the argument contains a *.
 func Select(ctx context.Context, c *connect.Conn, arg string) (Selection, error) {
 	literal := Selection{Prefix: arg}
 	fixed, _, isPattern := strings.Cut(arg, "*")

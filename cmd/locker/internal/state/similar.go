@@ -15,12 +15,13 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// maxSimilar is how many names a message has.
+// maxSimilar is the maximum number of names that a message suggests.
 const maxSimilar = 5
 
-// Similar returns the end of a message that a person gets who looks for a lock in vain: the locks
-// and jobs whose names contain the last part of the name. A name may lack its prefix, or have other
-// capitals. A script gets nothing, because it may ask each second, and the search lists all keys.
+// Similar returns suggestions to append to the message about a lock that wasn't found: the locks
+// and jobs whose names contain the last element of name, ignoring case. That catches a missing
+// prefix or wrong capitalization. It returns "" unless standard error is a terminal, because the
+// search lists all keys and a script may poll every second.
 func Similar(c *connect.Conn, name string) string {
 	part := strings.ToLower(path.Base(strings.Trim(name, "*/")))
 	if !terminal.Is(os.Stderr) || part == "." {
@@ -34,7 +35,8 @@ func Similar(c *connect.Conn, name string) string {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), c.Etcd.Timeout)
 	defer cancel()
-	kvs, _ := c.Etcd.Scan(ctx, "", func(key string) etcd.Need { // finds nothing unless the user may read all keys
+	// The scan finds nothing unless the user may read all keys.
+	kvs, _ := c.Etcd.Scan(ctx, "", func(key string) etcd.Need {
 		switch name, isJob := nameOf(key); {
 		case !strings.Contains(strings.ToLower(name), part):
 			return etcd.Skip
@@ -58,8 +60,8 @@ func Similar(c *connect.Conn, name string) string {
 	return "; similar names: " + strings.Join(found, ", ")
 }
 
-// Hint adds to the error for a free lock that there is a semaphore of the same name, or locks with
-// similar names.
+// Hint extends the error for a free lock to mention a semaphore with the same name, or else locks
+// with similar names.
 func Hint(c *connect.Conn, name string, free error) error {
 	if slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name)); len(slots)+len(waiters) > 0 {
 		return fmt.Errorf("%w; to list the slots of the semaphore with this name, run: %s", free, c.Command("list", name))

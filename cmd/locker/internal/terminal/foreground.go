@@ -20,8 +20,8 @@ var Controlling = sync.OnceValue(func() int {
 	return fd
 })
 
-// ForegroundOf returns the process group in the foreground of a terminal, or -1 if the file is no
-// terminal. 0 stands for a group of another pid namespace, which may be the group of this program.
+// ForegroundOf returns a terminal's foreground process group, or -1 if fd is not a terminal. It
+// returns 0 for a group in another PID namespace, which may be this program's own group.
 func ForegroundOf(fd int) int {
 	group, err := unix.IoctlGetInt(fd, unix.TIOCGPGRP)
 	if err != nil {
@@ -32,8 +32,8 @@ func ForegroundOf(fd int) int {
 	return int(*(*int32)(unsafe.Pointer(&group)))
 }
 
-// SettingsUnder returns the settings of the terminal if a process group is in its foreground.
-// Otherwise these may be the ones of an editor or a pager, and it returns nil.
+// SettingsUnder returns the terminal's settings if group is in the foreground. It returns nil for a
+// background group, because the current settings may belong to an editor or a pager.
 func SettingsUnder(group int) *unix.Termios {
 	if ForegroundOf(Controlling()) != group {
 		return nil
@@ -42,8 +42,9 @@ func SettingsUnder(group int) *unix.Termios {
 	return settings
 }
 
-// TakeBack takes the terminal from the process group of a command, or from one that has ended.
-// It restores the settings if they are not nil.
+// TakeBack takes the terminal away from a command's process group (from), or from a foreground
+// group that no longer exists, and gives it to another group (to). In that case it also restores
+// settings, unless they are nil.
 func TakeBack(from, to int, settings *unix.Termios) {
 	front := ForegroundOf(Controlling())
 	if front != from && (front <= 1 || unix.Kill(-front, 0) != unix.ESRCH) {
@@ -55,26 +56,26 @@ func TakeBack(from, to int, settings *unix.Termios) {
 	}
 }
 
-// SetForeground gives the controlling terminal to a process group.
+// SetForeground makes group the foreground process group of the controlling terminal.
 func SetForeground(group int) { unix.IoctlSetPointerInt(Controlling(), unix.TIOCSPGRP, group) }
 
-// ReaderGone reports whether no process can read any more what this program writes to a pipe or a
-// terminal.
+// ReaderGone reports whether file is a pipe or terminal whose other end has been closed.
 func ReaderGone(file *os.File) bool {
 	files := []unix.PollFd{{Fd: int32(file.Fd())}}
 	n, _ := unix.Poll(files, 0)
 	return n > 0 && files[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
 }
 
-// ExitByInterrupt ends this program by SIGINT. A shell ends its script if it has got SIGINT itself,
-// and the program that it waits for has ended by it. If the terminal has sent SIGINT to the command
-// only, this program has not received it, and sends it to the rest of the foreground.
+// ExitByInterrupt kills this program with SIGINT. A shell aborts its script only if it received
+// SIGINT itself and the program that it was waiting for died of that signal. If received is false,
+// the terminal sent SIGINT only to the command, so ExitByInterrupt sends it to this program's whole
+// process group, which includes the shell.
 func ExitByInterrupt(received bool) {
 	signal.Reset(unix.SIGINT)
-	target := 0 // the process group
+	target := 0 // the whole process group
 	if received {
 		target = os.Getpid()
 	}
 	unix.Kill(target, unix.SIGINT)
-	time.Sleep(time.Second) // the signal comes within this time
+	time.Sleep(time.Second) // delivery is asynchronous
 }

@@ -13,22 +13,23 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// A Screen is the terminal while this program fills it.
+// A Screen is the terminal in full-screen mode.
 type Screen struct {
-	Typed    chan string // what was typed
+	Typed    chan string // keyboard input
 	settings unix.Termios
-	end      chan struct{} // ends the reading
+	end      chan struct{} // closed to stop the read goroutine
 	reading  sync.WaitGroup
 }
 
 const (
-	// These show another screen, hide the cursor, and cut lines that are too long. The end of a screen
-	// also moves the cursor down, for terminals that have no other screen.
+	// enterScreen switches to the alternate screen, hides the cursor and disables line wrapping.
+	// leaveScreen undoes that, after moving the cursor to the bottom for terminals that have no
+	// alternate screen.
 	enterScreen = "\x1b[?1049h\x1b[?25l\x1b[?7l"
 	leaveScreen = "\x1b[999;1H\n\x1b[?7h\x1b[?25h\x1b[?1049l"
 )
 
-// OpenScreen takes the terminal. Ctrl-C and Ctrl-Z still send signals.
+// OpenScreen puts the terminal in full-screen mode. Ctrl-C and Ctrl-Z still send signals.
 func OpenScreen() (*Screen, error) {
 	_, err := unix.IoctlGetTermios(int(os.Stdout.Fd()), getSettings)
 	settings, errIn := unix.IoctlGetTermios(Controlling(), getSettings)
@@ -37,8 +38,9 @@ func OpenScreen() (*Screen, error) {
 	}
 	s := &Screen{Typed: make(chan string), settings: *settings, end: make(chan struct{})}
 	settings.Lflag &^= unix.ICANON | unix.ECHO
-	settings.Iflag &^= unix.IXON                           // Ctrl-S would stop this program, and q would not end it
-	settings.Cc[unix.VMIN], settings.Cc[unix.VTIME] = 0, 1 // a read returns after a tenth of a second
+	// Disable flow control, or Ctrl-S would block this program's output and q could not quit it.
+	settings.Iflag &^= unix.IXON
+	settings.Cc[unix.VMIN], settings.Cc[unix.VTIME] = 0, 1 // reads time out after 100 ms
 	if err := unix.IoctlSetTermios(Controlling(), setSettings, settings); err != nil {
 		return nil, err
 	}
@@ -47,7 +49,7 @@ func OpenScreen() (*Screen, error) {
 	return s, nil
 }
 
-// Close leaves the terminal as it was.
+// Close restores the terminal.
 func (s *Screen) Close() {
 	close(s.end)
 	s.reading.Wait()
@@ -61,10 +63,10 @@ func (s *Screen) Write(text string) error {
 	return err
 }
 
-// Size returns the columns and lines of the terminal.
+// Size returns the terminal's size in columns and lines.
 func (s *Screen) Size() (width, height int) {
 	size, err := unix.IoctlGetWinsize(int(os.Stdout.Fd()), unix.TIOCGWINSZ)
-	if err != nil || size.Col == 0 || size.Row == 0 { // a serial line
+	if err != nil || size.Col == 0 || size.Row == 0 { // for example, on a serial line
 		return 80, 24
 	}
 	return int(size.Col), int(size.Row)
@@ -74,7 +76,7 @@ func (s *Screen) read() {
 	for text := make([]byte, 100); !syncutil.Closed(s.end); {
 		n, err := unix.Read(Controlling(), text)
 		switch {
-		case err != nil && err != unix.EINTR: // SIGHUP comes
+		case err != nil && err != unix.EINTR: // the terminal hung up, and SIGHUP will follow
 			return
 		case n > 0:
 			select {

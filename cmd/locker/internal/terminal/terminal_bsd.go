@@ -4,4 +4,5 @@ package terminal
 
 import "golang.org/x/sys/unix"
 
-const getSettings, setSettings = unix.TIOCGETA, unix.TIOCSETA // of a terminal
+// The ioctl requests that get and set terminal attributes.
+const getSettings, setSettings = unix.TIOCGETA, unix.TIOCSETA

@@ -2,4 +2,5 @@ package terminal
 
 import "golang.org/x/sys/unix"
 
-const getSettings, setSettings = unix.TCGETS, unix.TCSETS // of a terminal
+// The ioctl requests that get and set terminal attributes.
+const getSettings, setSettings = unix.TCGETS, unix.TCSETS

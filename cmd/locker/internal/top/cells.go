@@ -54,8 +54,8 @@ func (c client) role() string {
 	return ""
 }
 
-// holderCell names the holder. A folded row counts its holders instead, and names the silent one,
-// if any, or else the oldest.
+// holderCell names the holder. A row with several holders shows their count, and names an
+// unresponsive holder if there is one, or else the oldest.
 func (r *row) holderCell(unresponsive *client, expanded bool) cell {
 	named, count := unresponsive, ""
 	if named == nil && len(r.holders) > 0 && r.kind != share {
@@ -83,7 +83,7 @@ func (r *row) holderCell(unresponsive *client, expanded bool) cell {
 		return cell{head: named.role(), text: show.Text(named.value)}
 	case r.onlyReaders():
 		count = plural(n, "reader")
-	default: // `locker release` has taken the door
+	default: // `locker release` has overwritten the door
 		count = plural(n, "holder")
 	}
 	if named == nil || expanded {
@@ -102,8 +102,8 @@ func (r *row) onlyReaders() bool {
 }
 
 // renewal describes the least healthy lease among clients, and returns its client if that client is
-// silent. Unless one is silent, the text is empty until all the leases have been read. For a
-// detached lock, it says when the lock expires.
+// unresponsive. Unless one is unresponsive, the text is empty until all the leases have been read.
+// For a detached lock, the text shows when the lock expires.
 func renewal(clients []client, leases lifetimes) (text string, unresponsive *client) {
 	var worst state.Lifetime
 	var unread, reset, expired bool
@@ -137,7 +137,8 @@ func renewal(clients []client, leases lifetimes) (text string, unresponsive *cli
 // lastRun returns how long a job has been failing, or else how long ago its last run finished. If
 // the job didn't record that, it describes the run's tick.
 func lastRun(j job.Job, now time.Time) string {
-	age := func(t time.Time) string { return show.Duration(max(0, now.Sub(t))) } // the job's host may have a fast clock
+	// The job's host may have a fast clock, so never show a negative age.
+	age := func(t time.Time) string { return show.Duration(max(0, now.Sub(t))) }
 	switch s := j.Success; {
 	case !j.Exists():
 		return ""

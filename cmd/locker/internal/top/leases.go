@@ -27,7 +27,7 @@ type leaseTable struct {
 	last      int64                    // the ID with which the previous batch ended
 	lifetimes map[int64]state.Lifetime // replaced, never modified
 	responded time.Time                // when a round last succeeded
-	err       error                    // of the last round
+	err       error                    // the last round's error
 }
 
 // want sets the leases to poll. ids must be sorted.

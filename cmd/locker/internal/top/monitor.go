@@ -25,21 +25,21 @@ const stopGrace = 250 * time.Millisecond
 
 // A monitor follows the selected locks and jobs in etcd. One goroutine calls frame and stop.
 type monitor struct {
-	updated chan struct{} // signals that a read has finished, so the screen should be redrawn
+	updated chan struct{} // signaled after each read, to trigger a redraw
 	failed  chan error    // receives an error after which there is nothing to show
 
 	conn      *connect.Conn
 	selection state.Selection
 	mirror    *mirror
 	leases    leaseTable
-	watching  chan struct{}         // signals that the watch has reported a gap, as it does on opening
+	watching  chan struct{}         // signaled on each gap in the watch, including when it opens
 	firstRows chan struct{}         // signals that the first rows are on the screen
 	stream    atomic.Int64          // Stats.StreamsMoved when the watch last opened
-	readErr   atomic.Pointer[error] // of the last read of keys
+	readErr   atomic.Pointer[error] // the error from the last read of keys
 	stop      func()                // stops the goroutines and waits for them
 
 	// Only frame uses these fields.
-	shown    progress  // of the snapshot that the rows come from
+	shown    progress  // the progress of the snapshot behind the rows
 	current  time.Time // when the rows last matched the mirror
 	nextFold time.Time // until then, events don't cause the rows to be rebuilt
 }
@@ -117,7 +117,7 @@ func (m *monitor) frame(v *view, width, height int) string {
 	return frame
 }
 
-// checkHealth tells v the lifetimes of the leases, and whether its rows may be out of date.
+// checkHealth updates v with the lease lifetimes, and with whether its rows may be out of date.
 func (m *monitor) checkHealth(v *view, now time.Time) {
 	lifetimes, responded, err := m.leases.load()
 	if err == nil && now.Sub(responded) > maxDelay {

@@ -44,8 +44,8 @@ func (r *rig) after(d time.Duration) (screen string) {
 	return screen
 }
 
-// The screen says that it is stale during an outage, and is right soon afterward, however long a
-// scan had to wait and whether or not it failed.
+// The screen is marked stale during an outage and is correct soon afterward, however long a scan
+// had to wait and whether or not it failed.
 func TestMonitor_Outage(t *testing.T) {
 	for _, outage := range []time.Duration{4 * time.Second, 7 * time.Second, 40 * time.Second} {
 		synctest.Test(t, func(t *testing.T) {

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// readInterval is how often top looks for blockers, and the shortest pause between two scans, so
-	// that a flapping watch or a failing read cannot flood etcd.
+	// readInterval is how often top looks for blockers. It is also the shortest pause between
+	// scans, so that a flapping watch or a failing read cannot flood etcd.
 	readInterval = time.Second
 
 	// restFactor limits work that grows with the keyspace to about 5% of the time.
@@ -30,8 +30,8 @@ func restAfter(elapsed time.Duration, n int64) time.Duration {
 	return min(restFactor*elapsed, time.Duration(n)*maxRestPerKey)
 }
 
-// readKeys reads what the watch cannot supply until ctx is done: all keys after a gap, and the keys
-// without a lease that block waiters. It retries failed reads, except for the first scan.
+// readKeys runs until ctx is done, and reads what the watch cannot supply: all keys after a gap,
+// and keys without a lease that block waiters. It retries failed reads, except for the first scan.
 // requests bounds the reads.
 func (m *monitor) readKeys(ctx, requests context.Context) {
 	select {

@@ -39,8 +39,8 @@ type row struct {
 	kind       kind
 	holders    []client // oldest first; a Share has one for each assigned partition
 	waiters    []client // in FIFO order
-	replicas   []client // of a Share
-	partitions int      // of a Share; 0 if the selection excludes some of them
+	replicas   []client // Share only
+	partitions int      // Share only; 0 if the selection excludes some of them
 	job        job.Job
 }
 

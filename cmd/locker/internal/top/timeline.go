@@ -24,8 +24,8 @@ func (m moment) age(now time.Time) string {
 	return text
 }
 
-// A history records when the owner of a key began to wait and when it acquired the lock. The two
-// differ for a writer, which takes the door of a read-write lock and then waits for the readers.
+// A history records when a key's client began to wait and when it acquired the lock. The two differ
+// for a writer, which acquires the door of a read-write lock and then waits for the readers.
 type history struct {
 	waiting, holding moment
 }
