@@ -14,20 +14,23 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-const root = "root" // the user that is needed to switch authentication on, and the role that may do everything
+// root is the name of both the user that must exist before authentication can be enabled and the
+// role that has every permission.
+const root = "root"
 
-// users are the users of a cluster, and what they may do.
+// users is a cluster's authentication and RBAC state.
 type users struct {
-	enabled     bool // authentication is on
+	enabled     bool // authentication is enabled
 	passwords   map[string]string
-	roles       map[string][]string     // of each user
-	permissions map[string][]permission // of each role
+	roles       map[string][]string     // by user
+	permissions map[string][]permission // by role
 
-	// Login tokens are lost when the cluster restarts.
-	authTokens map[string]string // the user of each
-	issued     int               // the number of the last token
-	ahead      int               // the last token from before a restore, if that is later than the backup; otherwise 0
-	backup     int               // the last token that is as old as the backup
+	// Auth tokens are numbered in the order they are issued, and are lost when the cluster
+	// restarts.
+	authTokens map[string]string // maps each valid auth token to its user
+	issued     int               // the number of the latest auth token
+	ahead      int               // the value of issued at the last restore; 0 if there was none
+	backup     int               // the value of issued in the restored snapshot
 }
 
 type permission struct {
@@ -39,7 +42,7 @@ func newUsers() *users {
 	return &users{passwords: map[string]string{}, roles: map[string][]string{}, permissions: map[string][]permission{}, authTokens: map[string]string{}}
 }
 
-// clone returns the users without their tokens.
+// clone returns a copy of u without the auth tokens.
 func (u *users) clone() *users {
 	c := newUsers()
 	c.enabled, c.passwords, c.issued = u.enabled, maps.Clone(u.passwords), u.issued
@@ -52,16 +55,16 @@ func (u *users) clone() *users {
 	return c
 }
 
-// restoreOver returns the users of a backup that replaces u. Later tokens are ahead of the restored
-// cluster.
+// restoreOver prepares u, which comes from a snapshot, to take the place of replaced, and returns
+// u. Auth tokens issued since the snapshot are then ahead of the restored cluster.
 func (u *users) restoreOver(replaced *users) *users {
 	u.backup, u.ahead, u.issued = u.issued, replaced.issued, replaced.issued
 	return u
 }
 
-// isAhead reports whether etcd issued a token after the backup with which it was restored. A member
-// does not refuse such a token. It waits until it has reached the Raft index in the token, which
-// may take days.
+// isAhead reports whether an auth token was issued between the snapshot and its restore. etcd
+// doesn't reject such a token. Instead, it waits until it reaches the Raft index in the token,
+// which may take days.
 func (u *users) isAhead(token string) bool {
 	number, err := strconv.Atoi(token[strings.LastIndex(token, ".")+1:])
 	return err == nil && u.backup < number && number <= u.ahead
@@ -69,27 +72,27 @@ func (u *users) isAhead(token string) bool {
 
 type senderKey struct{}
 
-// WithSender returns the context of a request whose sender gives up when its own ctx ends. The
-// member may carry the request out after that. But it does not wait any longer for the Raft index
-// in a login token.
+// WithSender returns a request context that also carries the sender's context. The member may still
+// apply the request after the sender has given up, but it stops waiting for the Raft index in an
+// auth token.
 func WithSender(ctx, sender context.Context) context.Context {
 	return context.WithValue(ctx, senderKey{}, sender)
 }
 
-// WithToken returns the context of a request that a user sends with a token from Authenticate. It
-// is for requests that do not come through gRPC.
+// WithToken returns a request context that carries an auth token from Authenticate. It is for
+// requests that don't go through gRPC.
 func WithToken(ctx context.Context, token string) context.Context {
 	return metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 }
 
-// Password returns the present password of a user.
+// Password returns a user's current password.
 func (c *Cluster) Password(user string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.users.passwords[user]
 }
 
-// ExpireTokens makes all tokens invalid. etcd does so with a token that was not used for five
+// ExpireTokens invalidates all auth tokens, as etcd does with one that has been unused for five
 // minutes.
 func (c *Cluster) ExpireTokens() {
 	c.mu.Lock()
@@ -97,16 +100,18 @@ func (c *Cluster) ExpireTokens() {
 	clear(c.users.authTokens)
 }
 
-// A sender is the user that has sent a request.
+// A sender is the user who sent a request.
 type sender struct {
 	users  *users
-	name   string // empty if the request has no token
-	exempt bool   // to do everything, because authentication is off or does not matter
+	name   string // empty if the request has no auth token
+	exempt bool   // skip permission checks, because authentication is disabled or doesn't apply
 }
 
-// sender returns the user that has sent a request. If one is required, a request without a token is
-// an error. The caller must hold c.mu. sender releases it while it waits, and returns an error
-// after that.
+// sender returns the user who sent a request. If required is true, a request without an auth token
+// is an error.
+//
+// c.mu must be held. For an auth token that is ahead of the cluster, sender releases c.mu, blocks
+// until the sender gives up, and then returns an error.
 func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
 	s := sender{users: c.users, exempt: !c.users.enabled}
 	if s.exempt {
@@ -132,7 +137,7 @@ func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
 	return s, nil
 }
 
-// writer is sender for a request that becomes an entry in the log.
+// writer is like sender, but for a request that goes through the Raft log.
 func (c *Cluster) writer(ctx context.Context, required bool) (sender, error) {
 	s, err := c.sender(ctx, required)
 	s.exempt = s.exempt || len(c.full) > 0 && c.rules.alarmSkipsPermissions
@@ -165,7 +170,7 @@ func (s sender) mayReadAll(l *lease) error { return s.mayAll(l, s.mayRead) }
 func (s sender) mayWriteAll(l *lease) error { return s.mayAll(l, s.mayWrite) }
 
 // mayAll applies a permission check to every key attached to a lease. The order doesn't matter,
-// because a sender gets the same error for every key that it is denied.
+// because every denied key produces the same error.
 func (s sender) mayAll(l *lease, may func(key, end []byte) error) error {
 	if s.mayDoAll() {
 		return nil
@@ -178,7 +183,7 @@ func (s sender) mayAll(l *lease, may func(key, end []byte) error) error {
 	return nil
 }
 
-// may returns an error unless rights of one kind cover a span, together if need be.
+// may returns an error unless the sender's permissions of one kind, taken together, cover a span.
 func (s sender) may(wanted span, kind func(permission) bool) error {
 	switch {
 	case s.mayDoAll():
@@ -200,7 +205,7 @@ func (s sender) may(wanted span, kind func(permission) bool) error {
 	return nil
 }
 
-// covered reports whether each key of a span is in one of the others.
+// covered reports whether every key in wanted is in one of the spans in by.
 func covered(wanted span, by []span) bool {
 	from := wanted.key
 	for {
@@ -236,12 +241,12 @@ func (m *Member) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*
 		return nil, rpctypes.ErrGRPCAuthFailed
 	}
 	c.users.issued++
-	token := fmt.Sprintf("%s@%p.%d", r.Name, c, c.users.issued) // no other cluster knows it
+	token := fmt.Sprintf("%s@%p.%d", r.Name, c, c.users.issued) // not valid in any other cluster
 	c.users.authTokens[token] = r.Name
 	return &pb.AuthenticateResponse{Header: m.header(), Token: token}, m.awaitApplied(ctx)
 }
 
-// manage carries out a request that changes users or roles.
+// manage applies a request that changes users or roles.
 func (m *Member) manage(ctx context.Context, change func(*users) error) (*pb.ResponseHeader, error) {
 	c := m.cluster
 	c.mu.Lock()
@@ -299,7 +304,7 @@ func (m *Member) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb.Aut
 	return &pb.AuthUserAddResponse{Header: h}, err
 }
 
-// UserChangePassword also ends the tokens of the user.
+// UserChangePassword changes a user's password and invalidates the user's auth tokens.
 func (m *Member) UserChangePassword(ctx context.Context, r *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
 	h, err := m.manage(ctx, func(u *users) error {
 		if _, exists := u.passwords[r.Name]; !exists {
@@ -321,7 +326,7 @@ func (m *Member) UserList(ctx context.Context, _ *pb.AuthUserListRequest) (*pb.A
 	return &pb.AuthUserListResponse{Header: h, Users: names}, err
 }
 
-// UserDelete also ends the tokens of the user.
+// UserDelete deletes a user and invalidates the user's auth tokens.
 func (m *Member) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
 	h, err := m.manage(ctx, func(u *users) error {
 		if u.enabled && r.Name == root {
@@ -376,8 +381,8 @@ func (m *Member) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPer
 		if r.Perm == nil {
 			return rpctypes.ErrGRPCPermissionNotGiven
 		}
-		// The kinds of permission are READ, WRITE and READWRITE. The names of etcd's constants
-		// depend on its version.
+		// The permission types are READ (0), WRITE (1) and READWRITE (2). The names of etcd's
+		// constants vary by version.
 		granted := permission{span: span{r.Perm.Key, r.Perm.RangeEnd}, read: r.Perm.PermType != 1, write: r.Perm.PermType != 0}
 		u.permissions[r.Name] = append(without(u.permissions[r.Name], granted.span), granted)
 		return nil

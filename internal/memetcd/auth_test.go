@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Every keepalive and every put checks the keys of its lease, so a sender that needs no permissions
-// must not pay for each key.
+// Every keepalive and every put checks the keys of its lease, so the check must not visit each key
+// for a sender that needs no permissions.
 func TestMayAll_SkipsKeysWithoutAuthentication(t *testing.T) {
 	l := &lease{keys: map[string]bool{}}
 	for i := range 10 {

@@ -14,7 +14,7 @@ import (
 
 const ttl = 10 * time.Second
 
-// newCluster returns a cluster of three members, which is closed at the end of the test.
+// newCluster returns a three-member cluster that is closed when the test ends.
 func newCluster(t *testing.T) *Cluster {
 	c := New(Config{Members: 3})
 	t.Cleanup(c.Close)
@@ -31,7 +31,7 @@ func hold(t *testing.T, m *Member, key string) (lease int64) {
 	return granted.ID
 }
 
-// get reads a key, from the member alone if so told. It returns nil if the key is absent.
+// get reads a key, and returns nil if it is absent.
 func get(t *testing.T, m *Member, key string, serializable bool) *mvccpb.KeyValue {
 	t.Helper()
 	resp, err := m.Range(t.Context(), &pb.RangeRequest{Key: []byte(key), Serializable: serializable})
@@ -49,7 +49,7 @@ func renew(t *testing.T, m *Member, lease int64) *pb.LeaseKeepAliveResponse {
 	return resp
 }
 
-// pass lets time pass, and all timers that are due then run.
+// pass advances virtual time by d, and waits for the timers that have become due.
 func pass(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
@@ -87,8 +87,8 @@ func TestPausedLeader(t *testing.T) {
 	})
 }
 
-// A leader that is paused and not replaced stops the cluster. Leases that expire meanwhile end when
-// it is back.
+// A paused leader that is not replaced stalls the cluster. Leases that expire meanwhile are revoked
+// when it resumes.
 func TestPausedLeader_NotReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
@@ -171,8 +171,8 @@ func TestRestore(t *testing.T) {
 	})
 }
 
-// newClusterWithUser returns a cluster with authentication, and the ctx of a request that root
-// sends with a new login token.
+// newClusterWithUser returns a cluster with authentication enabled. login authenticates as root and
+// returns a request context with the new auth token.
 func newClusterWithUser(t *testing.T) (c *Cluster, m *Member, login func() context.Context) {
 	c = newCluster(t)
 	m, ctx := c.Members()[0], t.Context()
@@ -207,8 +207,8 @@ func TestAuthTokensExpire(t *testing.T) {
 	require.NoError(t, put(login()))
 }
 
-// A restored cluster refuses the login tokens that are older than the backup. It does not answer
-// requests with later ones.
+// A restored cluster rejects auth tokens that predate the backup, and never responds to requests
+// with later ones.
 func TestRestore_AuthTokens(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, m, login := newClusterWithUser(t)

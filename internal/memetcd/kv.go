@@ -51,7 +51,7 @@ func deleteOp(r *pb.DeleteRangeRequest) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: r}}
 }
 
-// doOne carries out a request for one operation.
+// doOne applies a request that consists of a single operation.
 func (m *Member) doOne(ctx context.Context, op *pb.RequestOp, may func(sender) error) (*pb.ResponseHeader, *pb.ResponseOp, error) {
 	if err := checkOp(op, 0); err != nil {
 		return nil, nil, err
@@ -63,8 +63,8 @@ func (m *Member) doOne(ctx context.Context, op *pb.RequestOp, may func(sender) e
 	return resp.Header, resp.Responses[0], nil
 }
 
-// do carries out a valid transaction if its sender may. An error of ctx does not tell whether it
-// was carried out.
+// do applies a valid transaction if may permits its sender. After a context error, the transaction
+// may or may not have been applied.
 func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) error) (*pb.TxnResponse, error) {
 	readOnly := isReadOnly(r)
 	if !readOnly {
@@ -103,12 +103,12 @@ func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) erro
 		return nil, err
 	}
 	h := m.header()
-	h.Revision = resp.Header.Revision // the answer may have waited until later commits were applied
+	h.Revision = resp.Header.Revision // later commits may have been applied while waiting
 	resp.Header = h
 	return resp, nil
 }
 
-// read answers a serializable transaction from what the member knows.
+// read serves a serializable transaction from the member's local state.
 func (m *Member) read(ctx context.Context, r *pb.TxnRequest, may func(sender) error) (*pb.TxnResponse, error) {
 	if err := m.awaitRunning(ctx); err != nil {
 		return nil, err
@@ -129,7 +129,7 @@ func (m *Member) read(ctx context.Context, r *pb.TxnRequest, may func(sender) er
 	return resp, nil
 }
 
-// Compact forgets the history before a revision.
+// Compact discards the history before a revision.
 func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.CompactionResponse, error) {
 	c := m.cluster
 	c.mu.Lock()
@@ -157,7 +157,7 @@ func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Comp
 	return &pb.CompactionResponse{Header: m.header()}, nil
 }
 
-// Delete deletes a key as an operator does, also while members are paused.
+// Delete deletes a key as an operator would. It works even while members are paused.
 func (c *Cluster) Delete(key string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

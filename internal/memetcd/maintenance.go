@@ -22,7 +22,8 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	return &pb.StatusResponse{Header: h, Version: c.config.Version, Leader: c.leader.ID, RaftTerm: h.RaftTerm}, nil
 }
 
-// Alarm raises, ends and lists alarms of the kind NOSPACE, which refuse grants of leases and puts.
+// Alarm activates, deactivates and lists NOSPACE alarms. While one is active, the cluster rejects
+// lease grants and puts.
 func (m *Member) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
 	c := m.cluster
 	c.mu.Lock()

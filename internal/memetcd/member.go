@@ -12,11 +12,10 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A Member answers the requests of clients. Its methods that are not documented are those of etcd's
-// gRPC services.
+// A Member serves client requests. Its undocumented methods implement etcd's gRPC services.
 //
-// gRPC asks servers to embed the Unimplemented types. They answer requests that this etcd does not
-// know.
+// gRPC requires servers to embed the Unimplemented types, which handle the requests that memetcd
+// doesn't support.
 type Member struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedLeaseServer
@@ -27,30 +26,31 @@ type Member struct {
 	ID      uint64
 	cluster *Cluster
 
-	receiving sync.WaitGroup // goroutines that read the requests of watch streams
+	receiving sync.WaitGroup // goroutines that read requests from watch streams
 
 	// Guarded by Cluster.mu:
 	lags     bool // set by Lag
 	paused   bool
 	isolated bool     // set by Isolate
-	stale    *stale   // not nil while the member has missed an election
-	view     *store   // what the member knows while it is behind; otherwise nil
-	missed   []change // what was committed since view
+	stale    *stale   // non-nil while the member is unaware of an election
+	view     *store   // the member's local state while it is behind; nil otherwise
+	missed   []change // changes committed since view
 	streams  []*watchStream
 }
 
-// stale is what a member that was paused still believes.
+// stale is the outdated state of a member that was paused during an election.
 type stale struct {
 	term   uint64
-	leases map[int64]deadline // as the member last knew them, if it led; otherwise nil
-	timer  *time.Timer        // ends the belief after Resume; nil before
+	leases map[int64]deadline // the deadlines it last knew, if it was the leader; else nil
+	timer  *time.Timer        // makes it learn of the election; nil until Resume
 }
 
-// Serve answers the requests that arrive at a listener, until stop is called. stop ends all
-// connections and waits for all goroutines.
+// Serve serves gRPC requests on l until stop is called. stop closes all connections and waits for
+// all goroutines to exit.
 func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) {
-	const overhead = 512 << 10                                     // etcd accepts so many bytes more than it can commit
-	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second} // more of them end a connection, as in etcd
+	const overhead = 512 << 10 // how many more bytes etcd accepts than it can commit
+	// Like etcd, close connections that ping more often than this.
+	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second}
 	server := grpc.NewServer(append(opts, grpc.MaxRecvMsgSize(maxRequestBytes+overhead), grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(pings))...)
 	pb.RegisterKVServer(server, m)
 	pb.RegisterLeaseServer(server, m)
@@ -58,7 +58,8 @@ func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) 
 	pb.RegisterAuthServer(server, m)
 	pb.RegisterMaintenanceServer(server, m)
 	var serving sync.WaitGroup
-	serving.Go(func() { server.Serve(l) }) // its error says that stop was called, or that l was closed
+	// Serve's error only reports that stop was called or l was closed.
+	serving.Go(func() { server.Serve(l) })
 	return func() {
 		server.Stop()
 		serving.Wait()
@@ -66,9 +67,8 @@ func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) 
 	}
 }
 
-// Lag makes the member stop applying what the others commit, or go on. While it lags behind,
-// serializable reads and watches show the past, and other requests are answered when it has caught
-// up.
+// Lag makes the member stop or resume applying commits. While it lags, its serializable reads and
+// watches are stale, and other requests block until it has caught up.
 func (m *Member) Lag(lags bool) {
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
@@ -90,8 +90,8 @@ func (m *Member) Isolate(isolated bool) {
 // votes reports whether the member counts toward quorum.
 func (m *Member) votes() bool { return !m.paused && !m.isolated }
 
-// Pause stops the member, as SIGSTOP does: requests wait for Resume. While the leader is paused,
-// nothing is committed until ElectLeader is called.
+// Pause pauses the member as SIGSTOP does, so its requests block until [Member.Resume]. While the
+// leader is paused, nothing is committed until [Cluster.ElectLeader] is called.
 func (m *Member) Pause() {
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
@@ -99,10 +99,12 @@ func (m *Member) Pause() {
 	m.update()
 }
 
-// Resume ends Pause. If there was an election meanwhile, the member notices it after the time
-// unaware. Until then its answers have the old Raft term. A former leader also answers renewals,
-// without effect, and begins by revoking the leases that it believes to have expired. Their holders
-// may have renewed them through other members.
+// Resume undoes [Member.Pause]. If an election took place meanwhile, the member learns of it only
+// after the duration unaware, and until then its responses carry the old Raft term.
+//
+// During that time, a deposed leader also acknowledges keepalives, to no effect. It starts by
+// revoking the leases that it believes have expired, even if their holders have renewed them
+// through other members.
 func (m *Member) Resume(unaware time.Duration) {
 	c := m.cluster
 	c.mu.Lock()
@@ -138,19 +140,19 @@ func (m *Member) stopTimer() {
 	}
 }
 
-// learnTerm makes the member know the present Raft term.
+// learnTerm brings the member up to the current Raft term.
 func (m *Member) learnTerm() {
 	m.stopTimer()
 	m.stale = nil
 }
 
-// restart puts the member into the state of one that has just started on the data of the cluster.
+// restart resets the member as if it had just started with the cluster's current data.
 func (m *Member) restart() {
 	m.learnTerm()
 	m.lags, m.paused, m.isolated, m.view, m.missed = false, false, false, nil, nil
 }
 
-// update acts on a change of lags, paused, isolated or stale.
+// update must be called after a change to lags, paused, isolated or stale.
 func (m *Member) update() {
 	switch behind := m.lags || !m.votes() || m.stale != nil; {
 	case behind && m.view == nil:
@@ -163,7 +165,7 @@ func (m *Member) update() {
 	m.cluster.wake()
 }
 
-// learn passes changes on to the watches of the member, at once or when it has caught up.
+// learn delivers changes to the member's watches, or queues them if the member is behind.
 func (m *Member) learn(changes []change) {
 	if m.view != nil {
 		m.missed = append(m.missed, changes...)
@@ -178,7 +180,7 @@ func (m *Member) notify(changes []change) {
 	}
 }
 
-// known is what the member answers serializable reads from.
+// known returns the store that the member serves serializable reads from.
 func (m *Member) known() *store {
 	if m.view != nil {
 		return m.view
@@ -186,7 +188,7 @@ func (m *Member) known() *store {
 	return m.cluster.store
 }
 
-// header returns the header of an answer that the member sends now.
+// header returns the header for a response that the member sends now.
 func (m *Member) header() *pb.ResponseHeader {
 	h := &pb.ResponseHeader{ClusterId: m.cluster.config.ID, MemberId: m.ID, Revision: m.known().revision, RaftTerm: m.cluster.term}
 	if m.stale != nil {
@@ -195,8 +197,8 @@ func (m *Member) header() *pb.ResponseHeader {
 	return h
 }
 
-// await blocks while blocked returns true, or until ctx ends, whose error it returns. The caller
-// must hold Cluster.mu. await releases it while it blocks.
+// await waits until blocked returns false. If ctx is done first, it returns the context's error as
+// a gRPC status. Cluster.mu must be held, and is released while waiting.
 func (m *Member) await(ctx context.Context, blocked func() bool) error {
 	for blocked() {
 		changed := m.cluster.changed
@@ -218,13 +220,12 @@ func (m *Member) awaitRunning(ctx context.Context) error {
 	return m.await(ctx, func() bool { return m.paused })
 }
 
-// awaitLeader blocks until the member can pass a request on to a leader that can commit.
+// awaitLeader blocks until the member can forward a request to a leader that can commit.
 func (m *Member) awaitLeader(ctx context.Context) error {
 	return m.await(ctx, func() bool { return !m.votes() || m.stale != nil || !m.cluster.canCommit() })
 }
 
-// awaitApplied blocks until the member has applied all that is committed, as it does before it
-// answers.
+// awaitApplied blocks until the member has applied every commit, as etcd does before responding.
 func (m *Member) awaitApplied(ctx context.Context) error {
 	return m.await(ctx, func() bool { return m.view != nil })
 }

@@ -2,8 +2,8 @@ package memetcd
 
 import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-// mayDo returns an error unless the sender of a transaction has the rights to its comparisons and
-// to the operations of both branches.
+// mayDo returns an error unless the sender has permission for a transaction's comparisons and for
+// the operations in both of its branches.
 func (c *Cluster) mayDo(by sender, r *pb.TxnRequest) error {
 	if by.mayDoAll() {
 		return nil
@@ -48,8 +48,8 @@ func (c *Cluster) mayDoOp(by sender, op *pb.RequestOp) error {
 	return nil
 }
 
-// mayPut returns an error unless the sender may put a key, write all keys of its lease, and read
-// the value that the request returns.
+// mayPut returns an error unless the sender may write the key and every key attached to the lease,
+// and may read the previous value if the request asks for it.
 func (c *Cluster) mayPut(by sender, p *pb.PutRequest) error {
 	if err := by.mayWrite(p.Key, nil); err != nil {
 		return err

@@ -2,46 +2,46 @@ package memetcd
 
 import "fmt"
 
-// rules are the differences between versions of etcd that clients can see.
+// rules describes the client-visible differences between etcd versions.
 type rules struct {
-	// A watch stream answers a request for progress only when all its watches are up to date.
-	// Before, it answered at once.
+	// A watch stream responds to a progress request only if all its watches are synced. Older
+	// versions respond immediately.
 	progressInOrder bool
 
-	// Rights are needed for all that a user does. Before, they were not needed for what nested
-	// transactions do, for alarms and compactions, and for leases, except that a user could only
-	// revoke a lease whose keys it may write.
+	// Every request is subject to permission checks. Older versions don't check nested
+	// transactions, alarms, compactions or leases, except that revoking a lease requires write
+	// permission for its keys.
 	fullPermissions bool
 
-	// A put in a transaction needs the right to write every key of its lease, and to read the value
-	// that it returns. A put that is a request of its own always needs both.
+	// A put in a transaction requires permission to write every key attached to its lease, and to
+	// read the previous value if it returns it. A standalone put requires both in all versions.
 	txnPutPermissions bool
 
-	// A watch of all keys from one on needs the right to all of them, not only to the first. Its
-	// refusal has the ID -1 and the exact error.
+	// A watch on an open-ended range requires permission for the whole range, not just its first
+	// key. A rejection carries watch ID -1 and the specific error.
 	fullWatchPermissions bool
 
-	// While the NOSPACE alarm is on, puts in nested transactions are refused, too.
+	// While the NOSPACE alarm is active, puts in nested transactions are rejected too.
 	nestedQuota bool
 
-	// While the NOSPACE alarm is on, rights are needed only for reads.
+	// While the NOSPACE alarm is active, permissions are checked only for reads.
 	alarmSkipsPermissions bool
 
-	// Reads of keys without their values leave out the lease.
+	// Keys-only reads omit the lease.
 	keysHaveNoLease bool
 }
 
-// latest is the version that a cluster has if none is given.
+// latest is the default version.
 const latest = "3.7.3"
 
-// rulesOf returns the rules of a version, such as "3.5.33".
+// rulesOf returns the rules for a version, such as "3.5.33".
 func rulesOf(version string) (rules, error) {
 	var minor, patch int
 	if _, err := fmt.Sscanf(version, "3.%d.%d", &minor, &patch); err != nil || minor < 4 {
 		return rules{}, fmt.Errorf("memetcd: version %q is not 3.4.0 or later", version)
 	}
-	// since reports whether the version has a change that came with these patch releases of 3.4,
-	// 3.5, 3.6 and 3.7.
+	// since reports whether the version includes a change that first appeared in the given patch
+	// releases of 3.4, 3.5, 3.6 and 3.7.
 	since := func(patches ...int) bool {
 		return minor > 7 || patch >= patches[minor-4]
 	}

@@ -10,18 +10,18 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// A txn carries out one transaction on a store. All its writes have the same revision.
+// A txn applies one transaction to a store. All its writes have the same revision.
 type txn struct {
 	store  *store
 	leases map[int64]*lease
 	rules  rules
 
-	succeeded map[*pb.TxnRequest]bool // of the transaction and each nested one: whether its comparisons hold
+	succeeded map[*pb.TxnRequest]bool // outcome of the comparisons, including nested ones
 	changes   []change
 }
 
-// do carries out a valid request. As etcd does, it first evaluates all comparisons, then checks the
-// operations that are to be done, and then does them. After an error the store is unchanged.
+// do applies a valid request. Like etcd, it first evaluates all comparisons, then checks the
+// selected operations, and only then applies them. If it returns an error, the store is unchanged.
 func (t *txn) do(r *pb.TxnRequest) (*pb.TxnResponse, error) {
 	t.succeeded = map[*pb.TxnRequest]bool{}
 	t.compareAll(r)
@@ -36,7 +36,7 @@ func (t *txn) do(r *pb.TxnRequest) (*pb.TxnResponse, error) {
 	return resp, nil
 }
 
-// revision is the revision of the store after the writes so far.
+// revision returns the store's revision after the writes so far.
 func (t *txn) revision() int64 {
 	if len(t.changes) > 0 {
 		return t.store.revision + 1
@@ -60,8 +60,8 @@ func (t *txn) branch(r *pb.TxnRequest) []*pb.RequestOp {
 	return r.Failure
 }
 
-// holds evaluates a comparison. All keys of a range must meet it. An absent key has revision,
-// version and lease 0, and no value: a comparison of its value fails.
+// holds evaluates a comparison, which every key in its range must satisfy. An absent key has a
+// revision, version and lease of 0, and fails any comparison of its value.
 func (t *txn) holds(c *pb.Compare) bool {
 	empty := true
 	for kv := range t.store.keys.in(span{c.Key, c.RangeEnd}) {
@@ -99,7 +99,7 @@ func compare(c *pb.Compare, kv *mvccpb.KeyValue) bool {
 	}
 }
 
-// check returns the error of the first operation that cannot be done.
+// check returns the error for the first operation that cannot be applied.
 func (t *txn) check(r *pb.TxnRequest) error {
 	for _, op := range t.branch(r) {
 		var err error
@@ -219,7 +219,7 @@ func (t *txn) setPrevious() {
 	}
 }
 
-// selectKeys returns the keys that a read requests, filtered, sorted and cut to its limit.
+// selectKeys returns the keys that a read requests, filtered, sorted and truncated to its limit.
 func selectKeys(keys *tree, r *pb.RangeRequest, rules rules) (kvs []*mvccpb.KeyValue, more bool) {
 	filtered := r.MinModRevision != 0 || r.MaxModRevision != 0 || r.MinCreateRevision != 0 || r.MaxCreateRevision != 0
 	for kv := range keys.in(span{r.Key, r.RangeEnd}) {

@@ -15,7 +15,8 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 )
 
-// connect serves a member through gRPC, and returns a connection to it. Both end with the test.
+// connect serves a member over gRPC and returns a connection to it. Both are closed when the test
+// ends.
 func connect(t *testing.T, m *Member) *grpc.ClientConn {
 	l := bufconn.Listen(1 << 20)
 	t.Cleanup(m.Serve(l))
