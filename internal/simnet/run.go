@@ -11,34 +11,33 @@ import (
 	"time"
 )
 
-// longest is how long a test may take in virtual time.
+// longest is the limit on a test's duration in virtual time.
 const longest = 3 * time.Hour
 
-// Run calls f in virtual time. If f blocks for ever, Run ends the process, and says where.
+// Run calls f in virtual time. If f blocks forever, Run aborts the process and reports where.
 //
-// Without Run, such a test would last until the timeout of go test: a client renews its lease again
-// and again, so synctest sees no deadlock.
+// Without Run, such a test would hang until go test times out, because a client's keepalives
+// prevent synctest from detecting a deadlock.
 func Run(t *testing.T, f func(t *testing.T)) {
 	synctest.Test(t, func(t *testing.T) {
 		end := time.AfterFunc(longest, func() { Abort(t, fmt.Sprintf("the test has not ended after %v in virtual time", longest)) })
-		t.Cleanup(func() { end.Stop() }) // after all other cleanups
+		t.Cleanup(func() { end.Stop() }) // runs after all other cleanups
 		f(t)
 	})
 }
 
-// Abort ends the process, because a test would not end. It prints why, and where the test is.
+// Abort crashes the process because a test is stuck. It prints the reason and the test's location.
 func Abort(t *testing.T, why string) {
 	stacks := make([]byte, 4<<20)
 	stacks = stacks[:runtime.Stack(stacks, true)]
 	abort(fmt.Sprintf("%s: %s\n\nThe test is in:\n%s\n", t.Name(), why, testLines(string(stacks))))
 }
 
-var abort = func(message string) { panic(message) } // a test of this package replaces it
+var abort = func(message string) { panic(message) } // replaced by this package's test
 
 var testLine = regexp.MustCompile(`(?m)^\t(.*_test\.go:\d+)`)
 
-// testLines returns the lines of test files in which the goroutine of a test is, the innermost one
-// first.
+// testLines returns the test goroutine's stack frames that are in test files, innermost first.
 func testLines(stacks string) string {
 	var lines []string
 	for stack := range strings.SplitSeq(stacks, "\n\n") {
@@ -52,8 +51,8 @@ func testLines(stacks string) string {
 	return strings.Join(lines, "\n")
 }
 
-// Complete returns a configuration if each of its fields is set. A new field that the tests do not
-// know would otherwise be zero in all of them.
+// Complete returns config, and fails the test if any of its fields is zero. This catches a newly
+// added field, which would otherwise be zero in every test.
 func Complete[T any](t *testing.T, config T) T {
 	t.Helper()
 	v := reflect.ValueOf(config)

@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A test that blocks while a timer fires again and again ends with the line that blocks.
+// A test that blocks while a timer keeps firing is aborted, with the line where it blocks.
 func TestRun_Blocks(t *testing.T) {
 	blocked := make(chan string, 1)
 	abort = func(message string) { blocked <- message }
