@@ -7,11 +7,11 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// PasswordOf returns the password of a user of EnableAuth.
+// PasswordOf returns the password that [EnableAuth] gives a user.
 func PasswordOf(user string) string { return "password of " + user }
 
-// EnableAuth switches authentication on. Each user may read and write the keys with its prefixes.
-// There is also the user root, who may do everything.
+// EnableAuth enables authentication. It creates the given users, each with read and write
+// permission for its key prefixes, and a root user.
 func EnableAuth(t testing.TB, etcd *clientv3.Client, users map[string][]string) {
 	t.Helper()
 	ctx := t.Context()

@@ -10,18 +10,18 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Soon bounds the wait for what has no time limit of its own.
+// Soon is the default timeout for events that should happen promptly.
 const Soon = 10 * time.Second
 
-// Receive returns the next value of ch, or the zero value once ch is closed. It fails the test if
-// that takes longer than Soon.
+// Receive returns the next value from ch, or the zero value once ch is closed. It fails the test if
+// that takes longer than [Soon].
 func Receive[T any](t testing.TB, ch <-chan T) T {
 	t.Helper()
 	return ReceiveWithin(t, ch, Soon)
 }
 
-// ReceiveWithin is Receive with a limit of the caller's. A value that is there already is received
-// even within no time.
+// ReceiveWithin is like [Receive], but with a custom timeout. A value that is already available is
+// received even if limit is zero.
 func ReceiveWithin[T any](t testing.TB, ch <-chan T, limit time.Duration) (v T) {
 	t.Helper()
 	select {
@@ -37,7 +37,7 @@ func ReceiveWithin[T any](t testing.TB, ch <-chan T, limit time.Duration) (v T) 
 	return v
 }
 
-// Send sends v. It fails the test if nobody receives v within Soon.
+// Send sends v on ch. It fails the test if that takes longer than [Soon].
 func Send[T any](t testing.TB, ch chan<- T, v T) {
 	t.Helper()
 	select {
@@ -47,14 +47,14 @@ func Send[T any](t testing.TB, ch chan<- T, v T) {
 	}
 }
 
-// Eventually waits for a condition that no channel tells. It fails the test if cond does not hold
-// within Soon.
+// Eventually polls cond until it returns true, and fails the test if that takes longer than [Soon].
+// Use it when there is no channel to wait on.
 func Eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	EventuallyWithin(t, Soon, what, cond)
 }
 
-// EventuallyWithin is Eventually with a limit of the caller's.
+// EventuallyWithin is like [Eventually], but with a custom timeout.
 func EventuallyWithin(t testing.TB, limit time.Duration, what string, cond func() bool) {
 	t.Helper()
 	for end := time.Now().Add(limit); !cond(); time.Sleep(2 * time.Millisecond) {
@@ -66,7 +66,7 @@ func EventuallyWithin(t testing.TB, limit time.Duration, what string, cond func(
 
 var names atomic.Int64
 
-// NewName returns the name of a lock that no other test uses, in this process or another.
+// NewName returns a lock name that no other test uses, in this or any other process.
 func NewName() string {
 	return fmt.Sprintf("test-%d-%d/%d", os.Getpid(), time.Now().UnixNano(), names.Add(1))
 }

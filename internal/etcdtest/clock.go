@@ -11,21 +11,21 @@ import (
 	"google.golang.org/grpc"
 )
 
-// A Clock is the clock of a replica that runs jobs. It is ahead of the real one by Ahead. The
-// client of the replica reads the real clock. So the schedule and the stored times are converted on
-// their way to the client and back, and all others see what a process with this clock would do.
+// A Clock simulates a job replica whose clock is ahead of the real one by Ahead. The replica's
+// client still reads the real clock, so Clock shifts the schedule and the stored timestamps on
+// their way to and from that client. Other clients then see what a process with a skewed clock
+// would do.
 type Clock struct{ Ahead time.Duration }
 
-// Schedule returns a schedule as the client of the replica must get it.
+// Schedule converts a schedule to the one that the replica's client must be given.
 func (c Clock) Schedule(next func(time.Time) time.Time) func(time.Time) time.Time {
 	return func(t time.Time) time.Time { return next(t.Add(c.Ahead)).Add(-c.Ahead) }
 }
 
-// Tick returns the scheduled time for a tick that the client has passed to the job.
+// Tick converts a tick that the client passed to the job back to the scheduled time.
 func (c Clock) Tick(tick time.Time) time.Time { return tick.Add(c.Ahead) }
 
-// Intercept converts the times that are stored in the keys of jobs. It is a
-// grpc.UnaryClientInterceptor.
+// Intercept is a [grpc.UnaryClientInterceptor] that shifts the timestamps in job keys.
 func (c Clock) Intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	txn, ok := req.(*pb.TxnRequest)
 	if !ok || c.Ahead == 0 {
@@ -39,7 +39,7 @@ func (c Clock) Intercept(ctx context.Context, method string, req, reply any, cc 
 	return err
 }
 
-// request returns a changed copy, because the client may send the original again.
+// request returns a shifted copy of t, because the client may resend the original.
 func (c Clock) request(t *pb.TxnRequest) *pb.TxnRequest {
 	return &pb.TxnRequest{Compare: t.Compare, Success: c.operations(t.Success), Failure: c.operations(t.Failure)}
 }
@@ -83,7 +83,7 @@ func isJobKey(key []byte) bool { return strings.Contains(string(key), "/.once") 
 
 var timestamp = regexp.MustCompile(`\d{4}-\d\d-\d\dT[\d:.]+Z`)
 
-// shift adds d to every time in a value.
+// shift adds d to every timestamp in value.
 func shift(value []byte, d time.Duration) []byte {
 	return timestamp.ReplaceAllFunc(value, func(text []byte) []byte {
 		t, err := time.Parse(time.RFC3339Nano, string(text))

@@ -1,5 +1,5 @@
-// Package etcdtest gives the tests what they run against: real etcd clusters, and bad networks on
-// the way to them.
+// Package etcdtest runs real etcd clusters for tests, and injects network faults between them and
+// their clients.
 package etcdtest
 
 import (
@@ -24,20 +24,20 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// EndpointsFromEnv returns the cluster that LOCKER_ENDPOINTS=a,b,c names, nil when there is none.
+// EndpointsFromEnv returns the comma-separated endpoints in LOCKER_ENDPOINTS, if any.
 func EndpointsFromEnv() []string {
 	return strings.FieldsFunc(os.Getenv("LOCKER_ENDPOINTS"), func(r rune) bool { return r == ',' || r == ' ' })
 }
 
-// Options of a cluster; the zero value is three members with etcd's own defaults.
+// Options configures a cluster. The zero value is three members with etcd's default settings.
 type Options struct {
 	Members    int
-	Etcd       []string // the servers' binaries, in turn; "self" is the built-in one, and the default
-	Dir        string   // where data and logs go, and stay; default: a temporary directory
+	Etcd       []string // etcd binaries, assigned round-robin; default "self", the built-in one
+	Dir        string   // for data and logs, which are kept; default a temporary directory
 	Heartbeat  time.Duration
 	Election   time.Duration
-	Partitions bool     // Isolate and Join will be used
-	Flags      []string // further flags for every member
+	Partitions bool     // enables Isolate and Join
+	Flags      []string // extra etcd flags for every member
 }
 
 func (o Options) args() []string {
@@ -56,8 +56,9 @@ func (o Options) args() []string {
 	return append(append(args, "--"), o.Flags...)
 }
 
-// Cluster is a running cluster of real etcd members on loopback ports. Its methods return once
-// their effect is there. They may be called from several goroutines; one runs at a time.
+// A Cluster is a running cluster of real etcd members on loopback ports, managed by the program in
+// tests/cluster. Its fault methods block until they have taken effect. They are safe for concurrent
+// use, and run one at a time.
 type Cluster struct {
 	cmd       *exec.Cmd
 	stderr    *bytes.Buffer // read only after cmd.Wait
@@ -65,11 +66,11 @@ type Cluster struct {
 	endpoints []string
 	dir       string
 
-	mu     sync.Mutex // held for one command and its answer
+	mu     sync.Mutex // held from sending a command until its response is read
 	stdout *bufio.Reader
 }
 
-// answer is a line that the program prints.
+// A response is one line of output from the cluster program.
 type response struct {
 	Endpoints []string `json:"endpoints"`
 	Dir       string   `json:"dir"`
@@ -77,9 +78,9 @@ type response struct {
 	Error     string   `json:"error"`
 }
 
-// Start builds and starts a cluster. ctx bounds the start, and not the build before it, which takes
-// a minute or two the first time. Close takes the cluster down, and so does the end of this
-// process, whatever the way it ends.
+// Start builds the cluster program and starts a cluster. ctx bounds the startup but not the build,
+// which takes a minute or two the first time. The cluster stops when [Cluster.Close] is called or
+// this process exits, even if it is killed.
 func Start(ctx context.Context, opts Options) (*Cluster, error) {
 	program, err := build()
 	if err != nil {
@@ -108,7 +109,7 @@ func Start(ctx context.Context, opts Options) (*Cluster, error) {
 	return c, nil
 }
 
-// New is a cluster for one test.
+// New starts a cluster that is closed when the test ends.
 func New(t testing.TB, opts Options) *Cluster {
 	t.Helper()
 	c, err := Start(t.Context(), opts)
@@ -123,7 +124,7 @@ func New(t testing.TB, opts Options) *Cluster {
 	return c
 }
 
-// Connect is an etcd client for one test, which logs nothing.
+// Connect returns an etcd client that logs nothing and is closed when the test ends.
 func Connect(t testing.TB, endpoints []string) *clientv3.Client {
 	t.Helper()
 	cli, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: clientv3.NewCtxClient(context.Background()).GetLogger()})
@@ -134,8 +135,9 @@ func Connect(t testing.TB, endpoints []string) *clientv3.Client {
 	return cli
 }
 
-// build makes the program ./tests/cluster, once for each process. It is kept for the next ones;
-// each works on a link of its own, so that none ever runs or replaces a file that is half written.
+// build compiles tests/cluster, once per process, and caches the binary for later processes. Each
+// process builds to its own hard link and then renames it into place, so that none ever runs or
+// replaces a partially written file.
 var build = sync.OnceValues(func() (program string, err error) {
 	_, file, _, _ := runtime.Caller(0)
 	root := filepath.Dir(filepath.Dir(filepath.Dir(file)))
@@ -150,7 +152,7 @@ var build = sync.OnceValues(func() (program string, err error) {
 	program = filepath.Join(cache, fmt.Sprintf("cluster-%x", sha256.Sum256([]byte(root)))[:24])
 	fresh := program + "." + strconv.Itoa(os.Getpid())
 	defer os.Remove(fresh)
-	os.Link(program, fresh) // go build leaves what is up to date; without the link it builds anew
+	os.Link(program, fresh) // lets go build skip linking if the cached binary is up to date
 
 	if out, err := exec.Command("go", "build", "-C", filepath.Join(root, "tests"), "-o", fresh, "./cluster").CombinedOutput(); err != nil {
 		return "", fmt.Errorf("go build -C %s/tests ./cluster: %w\n%s", root, err, out)
@@ -158,7 +160,7 @@ var build = sync.OnceValues(func() (program string, err error) {
 	return program, os.Rename(fresh, program)
 })
 
-// Endpoints are the client URLs of all members, in order.
+// Endpoints returns the client URLs of all members, in order.
 func (c *Cluster) Endpoints() []string { return c.endpoints }
 
 // Log returns the warnings and errors that a member has logged so far, one JSON object per line.
@@ -167,43 +169,44 @@ func (c *Cluster) Log(member int) (string, error) {
 	return string(text), err
 }
 
-// Kill ends members as SIGKILL does.
+// Kill kills members with SIGKILL.
 func (c *Cluster) Kill(members ...int) error { return c.do("kill", members...) }
 
-// Stop lets members shut down in order, as SIGTERM does.
+// Stop shuts members down gracefully with SIGTERM.
 func (c *Cluster) Stop(members ...int) error { return c.do("stop", members...) }
 
-// Freeze stops the processes of members where they are (SIGSTOP).
+// Freeze pauses members with SIGSTOP.
 func (c *Cluster) Freeze(members ...int) error { return c.do("freeze", members...) }
 
-// Thaw lets frozen members go on.
+// Thaw resumes frozen members.
 func (c *Cluster) Thaw(members ...int) error { return c.do("thaw", members...) }
 
-// Start starts members that are down, with the data they had, and waits until they answer. A member
-// answers only when a quorum is up: start what it needs together.
+// Start restarts members that are down, with their existing data, and waits until they respond. A
+// member responds only with quorum, so start enough members in one call.
 func (c *Cluster) Start(members ...int) error { return c.do("start", members...) }
 
-// StartWith is Start with another etcd binary, which the member keeps.
+// StartWith is like [Cluster.Start], but switches the member to another etcd binary from now on.
 func (c *Cluster) StartWith(member int, path string) error {
 	_, err := c.roundTrip(fmt.Sprintf("start %d %s", member, path))
 	return err
 }
 
-// Wipe replaces a member that is down by a new one with an empty disk and the same addresses.
+// Wipe replaces a member that is down with a new one that has the same addresses and no data.
 func (c *Cluster) Wipe(member int) error { return c.do("wipe", member) }
 
-// Learner is Wipe, but the new member is a learner.
+// Learner is like [Cluster.Wipe], but the new member is a learner.
 func (c *Cluster) Learner(member int) error { return c.do("learner", member) }
 
-// Isolate cuts members off from every other member, both ways; clients still reach them. Needs
-// Options.Partitions.
+// Isolate partitions members from every other member, in both directions. Clients can still reach
+// them. It requires Options.Partitions.
 func (c *Cluster) Isolate(members ...int) error { return c.do("isolate", members...) }
 
-// Join ends Isolate.
+// Join undoes [Cluster.Isolate].
 func (c *Cluster) Join(members ...int) error { return c.do("join", members...) }
 
-// Leader waits until a member that is neither frozen nor isolated leads, and returns it. Not while
-// authentication is on: etcd then keeps it a secret.
+// Leader waits until the etcd leader is a member that is neither frozen nor isolated, and returns
+// its index. It doesn't work while authentication is enabled, because etcd then doesn't reveal the
+// leader to unauthenticated clients.
 func (c *Cluster) Leader() (int, error) {
 	a, err := c.roundTrip("leader")
 	return a.Leader, err
@@ -246,10 +249,10 @@ func (c *Cluster) read() (response, error) {
 	return a, nil
 }
 
-// Close takes the cluster down and waits until its processes are gone.
+// Close stops the cluster and waits for its processes to exit.
 func (c *Cluster) Close() error {
 	c.stdin.Close()
-	// The members die with the program, so killing one that hangs is safe.
+	// The members die with the cluster program, so it is safe to kill the program if it hangs.
 	timer := time.AfterFunc(30*time.Second, func() { c.cmd.Process.Kill() })
 	defer timer.Stop()
 	if err := c.cmd.Wait(); err != nil {

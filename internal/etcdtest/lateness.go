@@ -2,8 +2,8 @@ package etcdtest
 
 import "time"
 
-// Lateness watches how late a busy machine is in waking up a goroutine by way of a timer and a
-// channel. What it returns ends that, and tells the worst.
+// Lateness starts measuring how late a busy machine wakes a goroutine through a timer and a
+// channel. The returned function stops the measurement and returns the worst delay.
 func Lateness() (worst func() time.Duration) {
 	stop, result := make(chan struct{}), make(chan time.Duration)
 	go func() {

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// Direction is the way that bytes travel on a connection.
+// A Direction is one of the two directions of a connection.
 type Direction int
 
 const (
@@ -18,29 +18,31 @@ const (
 	ToClient
 )
 
-// backlog is the number of packets that a direction holds back before it stops reading, as a full
-// TCP window would.
+// backlog is how many packets each direction buffers before it stops reading, like a full TCP
+// window.
 const backlog = 256
 
-// maxPacket is the most that is read at once, in bytes.
+// maxPacket is the size of the largest read, in bytes.
 const maxPacket = 32 << 10
 
-// A Link carries connections to one target and does to them what a bad network does. Faults are set
-// for each direction apart (none named: both), hold for connections that exist and for those to
-// come, replace the fault that the direction had, and end with Heal. What is sent after such a call
-// has returned is subject to it; what was under way at that moment may or may not be.
+// A Link forwards TCP connections to one target and injects network faults.
 //
-// The target is dialled when the first bytes of a connection reach it: to a silent link, it need
-// not even exist.
+// Each direction has at most one fault, so setting a fault replaces the previous one. If a call
+// names no direction, it sets both. A fault applies to existing and future connections until
+// [Link.Heal] is called. It affects everything sent after the call returns, and may or may not
+// affect data that was already in flight.
+//
+// The target is dialed only when a connection's first bytes get through, so a link that drops
+// everything doesn't need the target to exist.
 type Link struct {
 	target string
 	conns  sync.WaitGroup
 
-	mu      sync.Mutex // guards what follows
+	mu      sync.Mutex // guards the fields below
 	faults  [2]fault
 	refuse  bool
 	closed  bool
-	changed chan struct{} // closed, and replaced, when a fault changes
+	changed chan struct{} // closed and replaced when a fault changes
 	open    map[*conn]struct{}
 }
 
@@ -48,11 +50,11 @@ type fault struct {
 	hold    bool
 	swallow bool
 	delay   time.Duration
-	jitter  time.Duration // at most so much longer
-	rate    int           // bytes a second that a connection carries; 0: any number
+	jitter  time.Duration // maximum random extra delay
+	rate    int           // bytes per second per connection; 0 means unlimited
 }
 
-// due is when a packet that arrives now may be delivered.
+// due returns when a packet that arrives now may be delivered.
 func (f fault) due() time.Time {
 	d := f.delay
 	if f.jitter > 0 {
@@ -61,33 +63,33 @@ func (f fault) due() time.Time {
 	return time.Now().Add(d)
 }
 
-// NewLink returns a link without faults to target, a host:port.
+// NewLink returns a fault-free link to target, which is a host:port.
 func NewLink(target string) *Link {
 	return &Link{target: target, changed: make(chan struct{}), open: make(map[*conn]struct{})}
 }
 
-// Swallow loses all bytes sent; connections stay open. Heal resets those that lost some, as they
-// could not go on with a gap in the middle.
+// Swallow drops all data but keeps connections open. Heal resets the connections that lost data,
+// because a TCP stream can't continue after a gap.
 func (l *Link) Swallow(dirs ...Direction) { l.set(fault{swallow: true}, dirs) }
 
-// Hold keeps all bytes sent. Heal delivers them, in order: the retransmissions after a partition.
+// Hold buffers all data. Heal delivers it in order, like the retransmissions after a partition.
 func (l *Link) Hold(dirs ...Direction) { l.set(fault{hold: true}, dirs) }
 
-// Delay delivers whatever is sent d later, in order. Bytes that are on their way when it ends keep
-// their time.
+// Delay delays all data by d, preserving its order. Data that is in flight when the fault is
+// removed keeps its delay.
 func (l *Link) Delay(d time.Duration, dirs ...Direction) { l.set(fault{delay: d}, dirs) }
 
-// Jitter is Delay by another time for every packet. They stay in order.
+// Jitter is like [Link.Delay], but picks a random delay for each packet. Packets stay in order.
 func (l *Link) Jitter(least, most time.Duration, dirs ...Direction) {
 	l.set(fault{delay: least, jitter: most - least}, dirs)
 }
 
-// Throttle lets every connection carry so many bytes a second, in order. What is sent faster queues
-// up.
+// Throttle limits each connection to rate bytes per second. Excess data is queued in order.
 func (l *Link) Throttle(rate int, dirs ...Direction) { l.set(fault{rate: rate}, dirs) }
 
-// SwallowOpen loses all bytes sent on the connections that exist, both ways, as a router does that
-// has lost its table. Those to come are not affected. Heal is as for Swallow.
+// SwallowOpen drops all data on existing connections in both directions, like a router that has
+// lost its connection table. New connections are unaffected. Heal behaves as it does for
+// [Link.Swallow].
 func (l *Link) SwallowOpen() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -109,14 +111,14 @@ func (l *Link) set(f fault, dirs []Direction) {
 	l.wake()
 }
 
-// Refuse resets every new connection at once.
+// Refuse resets every new connection immediately.
 func (l *Link) Refuse() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.refuse = true
 }
 
-// Cut resets every connection now.
+// Cut resets all existing connections.
 func (l *Link) Cut() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -125,7 +127,7 @@ func (l *Link) Cut() {
 	}
 }
 
-// Heal ends all faults.
+// Heal removes all faults.
 func (l *Link) Heal() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -139,7 +141,7 @@ func (l *Link) Heal() {
 	l.wake()
 }
 
-// Close resets every connection, refuses new ones and waits until the link's goroutines are gone.
+// Close resets all connections, rejects new ones, and waits for the link's goroutines to exit.
 func (l *Link) Close() {
 	l.mu.Lock()
 	l.closed = true
@@ -150,13 +152,13 @@ func (l *Link) Close() {
 	l.conns.Wait()
 }
 
-// wake makes every held packet look at the faults again; l.mu is held.
+// wake makes every blocked packet recheck the faults. l.mu must be held.
 func (l *Link) wake() {
 	close(l.changed)
 	l.changed = make(chan struct{})
 }
 
-// Serve takes over a connection that a client opened; it does not block.
+// Serve takes ownership of an accepted client connection. It does not block.
 func (l *Link) Serve(client *net.TCPConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -176,26 +178,26 @@ func (l *Link) Serve(client *net.TCPConn) {
 	})
 }
 
-// conn is one client's connection and its continuation to the target.
+// A conn is a client's connection paired with the link's connection to the target.
 type conn struct {
 	link   *Link
-	ctx    context.Context // ends with the connection
+	ctx    context.Context // canceled when the connection is closed
 	cancel context.CancelFunc
 
 	// Guarded by link.mu:
 	sockets    []*net.TCPConn
-	lost       [2]bool // the direction has swallowed bytes
-	swallowAll bool    // both directions swallow bytes, whatever the link does
+	lost       [2]bool // the direction has dropped data
+	swallowAll bool    // drop data in both directions, regardless of the link's faults
 }
 
-// packet is what one read returned: bytes, or the end of the stream.
+// A packet is the result of one read: either data or the end of the stream.
 type packet struct {
 	data []byte
 	err  error
 	due  time.Time
 }
 
-// end closes the sockets, with a reset when asked to; link.mu is held.
+// end closes the sockets, with a TCP reset if reset is true. link.mu must be held.
 func (c *conn) end(reset bool) {
 	c.cancel()
 	for _, s := range c.sockets {
@@ -213,7 +215,7 @@ func (c *conn) reset() {
 	c.end(true)
 }
 
-// run moves bytes both ways until both senders are done, or the connection is reset.
+// run forwards data in both directions until both senders are done or the connection is reset.
 func (c *conn) run(client *net.TCPConn) {
 	var parts sync.WaitGroup
 	defer parts.Wait()
@@ -240,7 +242,7 @@ func (c *conn) run(client *net.TCPConn) {
 	}
 }
 
-// dial connects to the target; nil when that fails or the connection has ended meanwhile.
+// dial connects to the target. It returns nil if that fails or c has been closed meanwhile.
 func (c *conn) dial() *net.TCPConn {
 	s, err := new(net.Dialer).DialContext(c.ctx, "tcp", c.link.target)
 	if err != nil {
@@ -256,10 +258,10 @@ func (c *conn) dial() *net.TCPConn {
 	return s.(*net.TCPConn)
 }
 
-// read queues what arrives from a socket, its end included.
+// read queues everything that arrives on a socket, including the end of the stream.
 func (c *conn) read(d Direction, from *net.TCPConn, queue chan<- packet) {
 	buf := make([]byte, maxPacket)
-	var busy time.Time // until then, by what was sent before
+	var busy time.Time // when throttled, the time until which earlier data occupies the link
 	for {
 		n, err := from.Read(buf)
 		c.link.mu.Lock()
@@ -292,7 +294,7 @@ func (c *conn) queue(queue chan<- packet, p packet) bool {
 	}
 }
 
-// next returns the next packet once it may be delivered; false when the connection has ended.
+// next blocks until the next packet may be delivered. It returns false if the connection is closed.
 func (c *conn) next(d Direction, queue <-chan packet) (packet, bool) {
 	var p packet
 	select {
@@ -326,7 +328,7 @@ func (c *conn) next(d Direction, queue <-chan packet) (packet, bool) {
 	}
 }
 
-// deliver hands a packet to the receiver's socket; false when it was the last.
+// deliver writes a packet to the receiver's socket. It returns false if the stream has ended.
 func (c *conn) deliver(p packet, to *net.TCPConn) bool {
 	if errors.Is(p.err, io.EOF) {
 		to.CloseWrite()

@@ -2,14 +2,14 @@ package etcdtest
 
 import "time"
 
-// Loss is the end of a hold whose lease was not renewed.
+// A Loss records when a lock was lost because its lease was not renewed.
 type Loss struct {
-	Deadline time.Time // from which on the clock says that it is not held; exact, whatever else the machine has to do
-	Told     time.Time // when its holder heard of that
+	Deadline time.Time // the local deadline for holding the lock; unaffected by machine load
+	Told     time.Time // when the holder was notified
 }
 
-// FollowLoss follows a hold until done is closed, and tells its end then. remaining is how long it
-// is certain to be held.
+// FollowLoss tracks a held lock until done is closed, and then sends its [Loss] on the returned
+// channel. remaining returns how long the lock is certain to be held.
 func FollowLoss(done <-chan struct{}, remaining func() time.Duration) <-chan Loss {
 	told := make(chan Loss, 1)
 	go func() {
@@ -22,7 +22,9 @@ func FollowLoss(done <-chan struct{}, remaining func() time.Duration) <-chan Los
 				told <- l
 				return
 			case <-poll.C:
-				at := time.Now() // before the look, so that a delay makes the deadline no later than it is
+				// Read the clock first, so that a delay can't make the deadline seem later than it
+				// is.
+				at := time.Now()
 				if left := remaining(); left > 0 && at.Add(left).After(l.Deadline) {
 					l.Deadline = at.Add(left)
 				}

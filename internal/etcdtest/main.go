@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// Parallel lets n tests of a package run at a time, or one for each core where that is more. It is
-// for tests that mostly wait. The flag -parallel has the last word.
+// Parallel lets n of a package's tests run in parallel, or GOMAXPROCS if that is more. It is meant
+// for tests that mostly wait. An explicit -parallel flag takes precedence.
 func Parallel(n int) {
 	flag.Parse()
 	given := false
@@ -23,12 +23,11 @@ func Parallel(n int) {
 	}
 }
 
-// Main runs the tests of a package and exits. It is a failure, too, when they leave goroutines
-// behind.
+// Main runs a package's tests and exits. It fails if the tests leak goroutines.
 func Main(m *testing.M) { exit(m.Run()) }
 
-// MainWithCluster is Main for tests that share a cluster, whose endpoints it puts into machines:
-// the one that LOCKER_ENDPOINTS names, or else three members of their own.
+// MainWithCluster is like [Main], but for tests that share a cluster. It uses the cluster in
+// LOCKER_ENDPOINTS, or else starts one with three members, and stores the endpoints in *machines.
 func MainWithCluster(m *testing.M, machines *[]string) {
 	if *machines = EndpointsFromEnv(); len(*machines) > 0 {
 		exit(m.Run())
@@ -47,8 +46,8 @@ func MainWithCluster(m *testing.M, machines *[]string) {
 	exit(code)
 }
 
-// exit ends the program with the code of its tests. Tests that passed must have ended all
-// goroutines, but some are still on their last instructions.
+// exit exits with the tests' exit code, or with 1 if they passed but leaked goroutines. It waits up
+// to 10 s, because some goroutines may still be about to return.
 func exit(code int) {
 	for deadline := time.Now().Add(10 * time.Second); code == 0; time.Sleep(5 * time.Millisecond) {
 		left := otherGoroutines()
@@ -63,15 +62,16 @@ func exit(code int) {
 	os.Exit(code)
 }
 
-// otherGoroutines are the stacks of all goroutines but the caller's, and that which serves signals
-// once a program has asked for one.
+// otherGoroutines returns the stacks of all goroutines except the caller's and the one that package
+// os/signal keeps running once it has been used.
 func otherGoroutines() (stacks []string) {
 	buf := make([]byte, 64<<10)
 	n := runtime.Stack(buf, true)
 	for ; n == len(buf); n = runtime.Stack(buf, true) {
 		buf = make([]byte, 2*len(buf))
 	}
-	for i, stack := range strings.Split(string(buf[:n]), "\n\n") { // the caller's is the first
+	// The first stack is the caller's.
+	for i, stack := range strings.Split(string(buf[:n]), "\n\n") {
 		if i > 0 && !strings.Contains(stack, "\nos/signal.loop()") {
 			stacks = append(stacks, stack)
 		}

@@ -10,8 +10,8 @@ import (
 	"strings"
 )
 
-// Metric is the sum of a metric of the members at these endpoints; its name is as they print it,
-// with its labels.
+// Metric returns the sum of a metric over the members at the given endpoints. name must include the
+// labels, exactly as etcd prints them.
 func Metric(ctx context.Context, name string, endpoints ...string) (sum float64, err error) {
 	for _, endpoint := range endpoints {
 		value, err := metricAt(ctx, endpoint, name)

@@ -5,11 +5,11 @@ import (
 	"time"
 )
 
-// A Network is a client's own way to a cluster: one proxy in front of every member. What it does to
-// the network, it does on the ways to all members.
+// A Network is one client's path to a cluster, with a [Proxy] in front of each member. Its fault
+// methods apply to all of the proxies.
 type Network []*Proxy
 
-// NewNetwork is a network without faults, for one test.
+// NewNetwork returns a fault-free network that is closed when the test ends.
 func NewNetwork(t testing.TB, endpoints []string) (n Network) {
 	t.Helper()
 	for _, endpoint := range endpoints {
@@ -23,7 +23,7 @@ func NewNetwork(t testing.TB, endpoints []string) (n Network) {
 	return n
 }
 
-// Endpoints are where a client finds the members, by way of the network.
+// Endpoints returns the URLs through which a client reaches the members over this network.
 func (n Network) Endpoints() (urls []string) {
 	for _, p := range n {
 		urls = append(urls, p.URL())
@@ -31,7 +31,7 @@ func (n Network) Endpoints() (urls []string) {
 	return urls
 }
 
-// Each does the same to the ways to all members.
+// Each calls f for every proxy.
 func (n Network) Each(f func(*Proxy)) {
 	for _, p := range n {
 		f(p)
@@ -53,22 +53,23 @@ func (n Network) Jitter(least, most time.Duration) {
 
 func (n Network) Throttle(rate int) { n.Each(func(p *Proxy) { p.Throttle(rate) }) }
 
-// Partitions cut off a client whose lease has that TTL; the times in them are part of the fault.
+// Partitions lists ways to partition a client whose lease has the given TTL. Some of the functions
+// sleep, because their timing is part of the fault.
 var Partitions = map[string]func(n Network, ttl time.Duration){
 	"both ways": func(n Network, _ time.Duration) { n.Swallow() },
-	"responses only": func(n Network, _ time.Duration) { // its renewals still arrive
+	"responses only": func(n Network, _ time.Duration) { // the client's keepalives still arrive
 		n.Swallow(ToClient)
 	},
 	"responses delivered late": func(n Network, ttl time.Duration) {
 		n.Hold(ToClient)
-		time.Sleep(ttl / 2) // renewals go out
+		time.Sleep(ttl / 2) // keepalives still go out
 		n.Hold(ToServer)
 		time.Sleep(ttl / 3)
 		n.Delay(0, ToClient)
 	},
 	"slow responses, then none": func(n Network, ttl time.Duration) {
 		n.Delay(ttl/9, ToClient)
-		time.Sleep(ttl / 2) // a renewal, at least, is answered late, but not too late
+		time.Sleep(ttl / 2) // at least one keepalive gets a response that is slow but still in time
 		n.Swallow()
 	},
 }

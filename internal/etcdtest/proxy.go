@@ -6,16 +6,16 @@ import (
 	"strings"
 )
 
-// A Proxy is a Link with a listener in front of it.
+// A Proxy is a [Link] with a listener in front of it.
 type Proxy struct {
 	*Link
 	scheme   string
 	listener net.Listener
-	done     chan struct{} // closed when the accepting goroutine has ended
+	done     chan struct{} // closed when the accept loop has exited
 }
 
-// NewProxy listens on a free loopback port and passes what arrives there on to target, an endpoint
-// of a cluster ("http://host:port") or a plain host:port.
+// NewProxy listens on a free loopback port and forwards connections to target, which is either an
+// etcd endpoint ("http://host:port") or a plain host:port.
 func NewProxy(target string) (*Proxy, error) {
 	scheme, addr, found := strings.Cut(target, "://")
 	if !found {
@@ -39,14 +39,13 @@ func NewProxy(target string) (*Proxy, error) {
 	return p, nil
 }
 
-// Addr is the host:port where the proxy listens.
+// Addr returns the host:port that the proxy listens on.
 func (p *Proxy) Addr() string { return p.listener.Addr().String() }
 
-// URL is Addr with the target's scheme: an endpoint for a client.
+// URL returns Addr with the target's scheme, for use as a client endpoint.
 func (p *Proxy) URL() string { return p.scheme + "://" + p.Addr() }
 
-// Close stops listening, resets every connection and waits until all goroutines of the proxy are
-// gone.
+// Close stops listening, resets all connections, and waits for the proxy's goroutines to exit.
 func (p *Proxy) Close() {
 	p.listener.Close()
 	<-p.done

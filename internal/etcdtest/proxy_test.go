@@ -14,8 +14,8 @@ import (
 
 func TestMain(m *testing.M) { Main(m) }
 
-// newServer returns the address of a server that answers all bytes with themselves. The channel
-// receives each read.
+// newServer starts an echo server and returns its address. The data from each of the server's reads
+// is also sent on received.
 func newServer(t *testing.T) (address string, received <-chan string) {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -57,7 +57,7 @@ func dial(t *testing.T, address string) (*Proxy, net.Conn) {
 	return p, conn
 }
 
-// exchange sends a text, and requires the same answer.
+// exchange sends text and checks that it is echoed back.
 func exchange(t *testing.T, conn net.Conn, text string) {
 	t.Helper()
 	_, err := io.WriteString(conn, text)
@@ -68,12 +68,12 @@ func exchange(t *testing.T, conn net.Conn, text string) {
 	require.Equal(t, text, string(echo))
 }
 
-// A client sends a byte while the network has a fault, and reads after the end of the fault.
+// A client sends a byte during a network fault, and reads the echo after the fault has healed.
 func TestFaults(t *testing.T) {
 	for what, c := range map[string]struct {
 		begin   func(*Proxy)
 		arrives bool  // the server receives the byte during the fault
-		after   error // of the read
+		after   error // the expected error from reading after Heal
 	}{
 		"swallow to the server": {func(p *Proxy) { p.Swallow(ToServer) }, false, syscall.ECONNRESET},
 		"swallow to the client": {func(p *Proxy) { p.Swallow(ToClient) }, true, syscall.ECONNRESET},
@@ -104,7 +104,7 @@ func TestFaults(t *testing.T) {
 	}
 }
 
-// Delays and a limited rate take at least the time that they must.
+// Delay, Jitter and Throttle slow an exchange down by at least the expected time.
 func TestSlowNetwork(t *testing.T) {
 	const least = 50 * time.Millisecond
 	for what, begin := range map[string]func(*Proxy){
@@ -123,7 +123,7 @@ func TestSlowNetwork(t *testing.T) {
 	}
 }
 
-// The delay of a packet begins when the packet arrives, not when the one before is delivered.
+// A packet's delay starts when it arrives, not when the previous packet is delivered.
 func TestDelay_Flow(t *testing.T) {
 	const delay = time.Hour
 	l := NewLink("")
@@ -147,7 +147,7 @@ func TestDelay_Flow(t *testing.T) {
 		p := <-queue
 		require.LessOrEqual(t, time.Until(p.due), delay)
 		queue <- packet{data: p.data, due: p.due.Add(-delay)}
-		_, ok := c.next(ToServer, queue) // returns at once, or the test takes an hour
+		_, ok := c.next(ToServer, queue) // must return immediately, or the test takes an hour
 		require.True(t, ok)
 	}
 }

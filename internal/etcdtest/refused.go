@@ -7,8 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Refused returns an address that refuses connections. It belongs to the client's side of a
-// connection, so no server can listen there until the test ends.
+// Refused returns an address that refuses connections. It is the client end of an open connection,
+// so no server can listen on it until the test ends.
 func Refused(t testing.TB) string {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")

@@ -1,4 +1,4 @@
-// Package certs makes certificates for tests.
+// Package certs generates TLS certificates for tests.
 package certs
 
 import (
@@ -19,13 +19,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// An Authority signs certificates.
+// An Authority is a certificate authority (CA).
 type Authority struct {
 	cert *x509.Certificate
 	key  *ecdsa.PrivateKey
 }
 
-// NewAuthority returns an Authority with a certificate of its own.
+// NewAuthority returns a new self-signed CA.
 func NewAuthority(t testing.TB) Authority {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -41,7 +41,7 @@ func NewAuthority(t testing.TB) Authority {
 	return Authority{cert, key}
 }
 
-// Issue signs a certificate for clients, and for servers with these hosts. Without hosts it is for
+// Issue returns a certificate that is valid for both clients and servers. hosts defaults to
 // 127.0.0.1.
 func (a Authority) Issue(t testing.TB, name string, hosts ...string) tls.Certificate {
 	t.Helper()
@@ -67,19 +67,18 @@ func (a Authority) Issue(t testing.TB, name string, hosts ...string) tls.Certifi
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
 }
 
-// Pool has the certificate of the Authority.
+// Pool returns a pool that contains the CA's certificate.
 func (a Authority) Pool() *x509.CertPool {
 	pool := x509.NewCertPool()
 	pool.AddCert(a.cert)
 	return pool
 }
 
-// Files are the paths of a certificate, of its key, and of the certificate of the Authority that
-// signed it.
+// Files holds the paths of a certificate, its private key, and its CA's certificate.
 type Files struct{ Cert, Key, CA string }
 
-// IssueFiles is Issue, and writes the certificate to dir in place of one that it wrote there
-// before.
+// IssueFiles is like [Authority.Issue], but writes the certificate to dir, replacing any that it
+// wrote there before.
 func (a Authority) IssueFiles(t testing.TB, dir, name string) Files {
 	t.Helper()
 	cert := a.Issue(t, name)
@@ -92,7 +91,7 @@ func (a Authority) IssueFiles(t testing.TB, dir, name string) Files {
 	}
 }
 
-// WritePEM writes a file, and returns its path.
+// WritePEM writes a PEM file and returns its path.
 func WritePEM(t testing.TB, dir, name, kind string, der []byte) string {
 	t.Helper()
 	path := filepath.Join(dir, name)
@@ -100,7 +99,7 @@ func WritePEM(t testing.TB, dir, name, kind string, der []byte) string {
 	return path
 }
 
-// ServerFlags are those of an etcd that has a certificate, and requires one of its clients.
+// ServerFlags returns the etcd flags that enable mutual TLS with this CA.
 func (a Authority) ServerFlags(t testing.TB) []string {
 	t.Helper()
 	files := a.IssueFiles(t, t.TempDir(), "etcd")
