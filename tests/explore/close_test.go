@@ -2,6 +2,7 @@ package explore
 
 import (
 	"context"
+	"regexp"
 	"runtime"
 	"strings"
 	"time"
@@ -100,8 +101,10 @@ func (h *history) calmSince(t time.Time) time.Time {
 	return t
 }
 
-// inLibrary caches, for each program counter, whether it is in internal/protocol or a subpackage of
-// internal/etcd. Only a client's goroutines run that code.
+// libraryFunc matches the functions that only a client's goroutines run.
+var libraryFunc = regexp.MustCompile(`locker/internal/(etcd|holds|protocol|queue)[./]`)
+
+// inLibrary caches, for each program counter, whether its function matches libraryFunc.
 var inLibrary = map[uintptr]bool{}
 
 // checkGoroutines checks that the closed clients have leaked no goroutines, while their etcd
@@ -113,7 +116,7 @@ func (h *history) checkGoroutines() {
 		for _, address := range running[i].Stack() {
 			is, known := inLibrary[address]
 			if !known {
-				is = strings.Contains(runtime.FuncForPC(address).Name(), "locker/internal/etcd/") || strings.Contains(runtime.FuncForPC(address).Name(), "locker/internal/protocol")
+				is = libraryFunc.MatchString(runtime.FuncForPC(address).Name())
 				inLibrary[address] = is
 			}
 			if is {

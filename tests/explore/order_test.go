@@ -40,11 +40,11 @@ func (h *history) checkTurn(kv *mvccpb.KeyValue) {
 	}
 }
 
-// tries reports whether kv may have been written by a call that bypasses the queue: it has the
-// value of a non-waiting call, or the case includes any call that polls.
+// tries reports whether kv has the value of a call that bypasses the queue, because it polls or
+// doesn't wait at all.
 func (h *history) tries(kv *mvccpb.KeyValue) bool {
 	for _, u := range h.users {
-		if strings.HasSuffix(string(kv.Value), u.name) && !u.waits || u.polls {
+		if strings.HasSuffix(string(kv.Value), u.name) && (!u.waits || u.polls) {
 			return true
 		}
 	}
