@@ -3,6 +3,8 @@ package request
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -46,29 +48,6 @@ type tokens struct {
 }
 
 type token = result[*pb.AuthenticateResponse]
-
-type tokensKey struct{}
-
-// mark marks the requests of a Conn for ShareAuthToken.
-func (t *tokens) mark(ctx context.Context) context.Context {
-	return context.WithValue(ctx, tokensKey{}, t)
-}
-
-// unmark hides a request from ShareAuthToken.
-func unmark(ctx context.Context) context.Context {
-	return context.WithValue(ctx, tokensKey{}, (*tokens)(nil))
-}
-
-type denialKey struct{}
-
-// ExpectDenial marks a request that etcd is meant to deny, so that the denial causes no login.
-// clientv3 3.5 drops its auth token during a login, which makes concurrent requests fail.
-func ExpectDenial(ctx context.Context) context.Context {
-	return context.WithValue(ctx, denialKey{}, true)
-}
-
-// IsMarked reports whether this package already retries a request.
-func IsMarked(ctx context.Context) bool { return ctx.Value(tokensKey{}) != nil }
 
 // ShareAuthToken is an interceptor that must come after the interceptor of etcd's client. It changes
 // only requests of a Conn.
@@ -136,6 +115,18 @@ func (t *tokens) explain(used *token, err error) error {
 	return err
 }
 
+// youth is how long a token stays after it was refused. A member that is a little behind does not
+// know a new token yet. Etcd's client then sends the request to the next member.
+const youth = time.Second
+
+// refused records that a member has rejected a token. While the endpoints belong to two clusters,
+// one of them rejects every token, so logging in again would not help.
+func (t *tokens) refused(used *token) {
+	if used != nil && time.Since(used.got) >= youth && !t.conn.isMixed() {
+		t.shared.forget(used)
+	}
+}
+
 // gotSince reports whether the client has got a token since then.
 func (t *tokens) gotSince(start time.Time) bool {
 	token := t.shared.known()
@@ -148,14 +139,30 @@ func AuthTokenRejected(err error) bool {
 	return errors.Is(err, rpctypes.ErrInvalidAuthToken) || errors.Is(err, rpctypes.ErrAuthOldRevision) || errors.Is(err, rpctypes.ErrUserEmpty)
 }
 
-// youth is how long a token stays after it was refused. A member that is a little behind does not
-// know a new token yet. Etcd's client then sends the request to the next member.
-const youth = time.Second
+// HasCredentials reports whether the client has a password, or may have a client certificate.
+func (c *Conn) HasCredentials() bool {
+	return c.Etcd.Username != "" || slices.ContainsFunc(c.Etcd.Endpoints(), func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") })
+}
 
-// refused records that a member has rejected a token. While the endpoints belong to two clusters,
-// one of them rejects every token, so logging in again would not help.
-func (t *tokens) refused(used *token) {
-	if used != nil && time.Since(used.got) >= youth && !t.conn.isMixed() {
-		t.shared.forget(used)
-	}
+type tokensKey struct{}
+
+// mark marks the requests of a Conn for ShareAuthToken.
+func (t *tokens) mark(ctx context.Context) context.Context {
+	return context.WithValue(ctx, tokensKey{}, t)
+}
+
+// unmark hides a request from ShareAuthToken.
+func unmark(ctx context.Context) context.Context {
+	return context.WithValue(ctx, tokensKey{}, (*tokens)(nil))
+}
+
+// IsMarked reports whether this package already retries a request.
+func IsMarked(ctx context.Context) bool { return ctx.Value(tokensKey{}) != nil }
+
+type denialKey struct{}
+
+// ExpectDenial marks a request that etcd is meant to deny, so that the denial causes no login.
+// clientv3 3.5 drops its auth token during a login, which makes concurrent requests fail.
+func ExpectDenial(ctx context.Context) context.Context {
+	return context.WithValue(ctx, denialKey{}, true)
 }

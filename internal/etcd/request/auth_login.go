@@ -40,29 +40,6 @@ const (
 	maxLoginPause = 8 * time.Second // after a failed request; a wrong password costs etcd as much time as the right one
 )
 
-// loginLimit returns the limit of a login, which is hedged after the given time or loginInterval,
-// whichever is shorter. A member without an etcd leader rejects the login instead of hanging.
-func (c *Conn) loginLimit(ctx context.Context, deadline time.Time, hedge time.Duration) Limit {
-	limit := Limit{Ctx: clientv3.WithRequireLeader(ctx), Deadline: deadline, Interval: min(hedge, loginInterval)}
-	if c.Members() == 1 {
-		limit.Interval = loginTimeout
-	}
-	return limit
-}
-
-// LogIn sends a login outside any Conn, such as the one in clientv3.New, with retries and hedges.
-// ctx must have a deadline.
-func LogIn(ctx context.Context, members int, send func(context.Context) (*pb.AuthenticateResponse, error)) (*pb.AuthenticateResponse, error) {
-	c := NewConn(clientv3.NewCtxClient(ctx))
-	defer c.Close()
-	c.Members = func() int { return members }
-	deadline, _ := ctx.Deadline()
-	hedge := max(time.Until(deadline)/4, time.Second)
-	limit := c.loginLimit(ctx, deadline.Add(time.Second), hedge) // lets ctx expire first
-	r := do(limit, c, func(ctx context.Context) (*pb.AuthenticateResponse, error) { return send(unmark(ctx)) })
-	return r.Value, r.Err
-}
-
 // get returns the last result, or the error of the last request. If there is neither, get sends a
 // request, or waits for the one that is under way.
 func (l *login[T]) get(ctx context.Context, send func(context.Context) (T, error)) (*result[T], error) {
@@ -128,4 +105,27 @@ func (l *login[T]) forget(r *result[T]) bool {
 	}
 	l.last = nil
 	return true
+}
+
+// loginLimit returns the limit of a login, which is hedged after the given time or loginInterval,
+// whichever is shorter. A member without an etcd leader rejects the login instead of hanging.
+func (c *Conn) loginLimit(ctx context.Context, deadline time.Time, hedge time.Duration) Limit {
+	limit := Limit{Ctx: clientv3.WithRequireLeader(ctx), Deadline: deadline, Interval: min(hedge, loginInterval)}
+	if c.Members() == 1 {
+		limit.Interval = loginTimeout
+	}
+	return limit
+}
+
+// LogIn sends a login outside any Conn, such as the one in clientv3.New, with retries and hedges.
+// ctx must have a deadline.
+func LogIn(ctx context.Context, members int, send func(context.Context) (*pb.AuthenticateResponse, error)) (*pb.AuthenticateResponse, error) {
+	c := NewConn(clientv3.NewCtxClient(ctx))
+	defer c.Close()
+	c.Members = func() int { return members }
+	deadline, _ := ctx.Deadline()
+	hedge := max(time.Until(deadline)/4, time.Second)
+	limit := c.loginLimit(ctx, deadline.Add(time.Second), hedge) // lets ctx expire first
+	r := do(limit, c, func(ctx context.Context) (*pb.AuthenticateResponse, error) { return send(unmark(ctx)) })
+	return r.Value, r.Err
 }

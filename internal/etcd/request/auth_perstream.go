@@ -5,7 +5,6 @@ import (
 	"sync"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker/internal/syncutil"
@@ -28,79 +27,18 @@ type ownLogins struct {
 // LogsInPerStream reports whether each stream costs a login, because the etcd client has no ShareAuthToken.
 func (c *Conn) LogsInPerStream() bool { return c.Etcd.Username != "" && !c.tokens.intercepted.Load() }
 
-// refused records that etcd has refused the token of a request that was sent then.
-func (o *ownLogins) refused(c *Conn, sent time.Time) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	if o.wanted != nil || sent.Sub(o.last) < youth {
-		return
+// call sends a request, and lets only an etcd client with ShareAuthToken log in.
+func call[Request, Answer any](ctx context.Context, c *Conn, send func(context.Context, Request, ...grpc.CallOption) (Answer, error),
+	r Request, opts ...grpc.CallOption) (Answer, error) {
+	if !c.LogsInPerStream() {
+		return send(ctx, r, opts...)
 	}
-	o.wanted = make(chan struct{})
-	if unused := c.Renewals.known(); c.Renewals.forget(unused) { // await needs another login
-		unused.value.Cancel()
+	sent := time.Now()
+	answer, err := withoutLogin(ctx, send, r, opts...)
+	if AuthTokenRejected(err) {
+		c.tokens.own.refused(c, sent)
 	}
-}
-
-// done records that the etcd client has logged in.
-func (o *ownLogins) done() {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.last = time.Now()
-	if o.wanted != nil {
-		close(o.wanted)
-		o.wanted = nil
-	}
-}
-
-// streamOpened records that the etcd client has opened a stream, for which it has logged in unless
-// it has ShareAuthToken.
-func (t *tokens) streamOpened() {
-	if t.conn.LogsInPerStream() {
-		t.own.done()
-	}
-}
-
-// since reports whether the etcd client has logged in since then.
-func (o *ownLogins) since(start time.Time) bool {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	return o.last.After(start)
-}
-
-// await returns when the etcd client has a token that etcd may accept.
-func (o *ownLogins) await(ctx context.Context, c *Conn) error {
-	o.mu.Lock()
-	wanted := o.wanted
-	o.mu.Unlock()
-	if wanted == nil || !c.LogsInPerStream() {
-		return nil
-	}
-	until, cancel := syncutil.Until(ctx, wanted, func() error { return nil })
-	defer cancel()
-	_, err := c.Renewals.get(until, "")
-	if syncutil.Closed(wanted) {
-		c.recheck() // a member of another cluster rejects every token
-		return nil
-	}
-	return err
-}
-
-// refusedToken is the error of a request that can be sent again after a login.
-type refusedToken struct{ error }
-
-func (r refusedToken) Unwrap() error { return r.error }
-
-// afterLogin returns send for an etcd client without ShareAuthToken.
-func afterLogin[T any](c *Conn, send func(context.Context) (T, error)) func(context.Context) (T, error) {
-	return func(ctx context.Context) (value T, err error) {
-		if err := c.tokens.own.await(ctx, c); err != nil {
-			return value, err
-		}
-		if value, err = send(ctx); AuthTokenRejected(err) {
-			err = refusedToken{err}
-		}
-		return value, err
-	}
+	return answer, err
 }
 
 // withoutLogin sends a request. If etcd refuses its token, withoutLogin ends its ctx, because
@@ -120,44 +58,77 @@ func withoutLogin[Request, Answer any](ctx context.Context, send func(context.Co
 	return answer, err
 }
 
-// call sends a request, and lets only an etcd client with ShareAuthToken log in.
-func call[Request, Answer any](ctx context.Context, c *Conn, send func(context.Context, Request, ...grpc.CallOption) (Answer, error),
-	r Request, opts ...grpc.CallOption) (Answer, error) {
-	if !c.LogsInPerStream() {
-		return send(ctx, r, opts...)
+// refused records that etcd has refused the token of a request that was sent then.
+func (o *ownLogins) refused(c *Conn, sent time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.wanted != nil || sent.Sub(o.last) < youth {
+		return
 	}
-	sent := time.Now()
-	answer, err := withoutLogin(ctx, send, r, opts...)
-	if AuthTokenRejected(err) {
-		c.tokens.own.refused(c, sent)
+	o.wanted = make(chan struct{})
+	if unused := c.Renewals.known(); c.Renewals.forget(unused) { // await needs another login
+		unused.value.Cancel()
 	}
-	return answer, err
 }
 
-// leaseClient sends its requests with call.
-type leaseClient struct {
-	pb.LeaseClient
-	conn *Conn
+// afterLogin returns send for an etcd client without ShareAuthToken.
+func afterLogin[T any](c *Conn, send func(context.Context) (T, error)) func(context.Context) (T, error) {
+	return func(ctx context.Context) (value T, err error) {
+		if err := c.tokens.own.await(ctx, c); err != nil {
+			return value, err
+		}
+		if value, err = send(ctx); AuthTokenRejected(err) {
+			err = refusedToken{err}
+		}
+		return value, err
+	}
 }
 
-func (l leaseClient) LeaseGrant(ctx context.Context, r *pb.LeaseGrantRequest, opts ...grpc.CallOption) (*pb.LeaseGrantResponse, error) {
-	return call(ctx, l.conn, l.LeaseClient.LeaseGrant, r, opts...)
+// refusedToken is the error of a request that can be sent again after a login.
+type refusedToken struct{ error }
+
+func (r refusedToken) Unwrap() error { return r.error }
+
+// await returns when the etcd client has a token that etcd may accept.
+func (o *ownLogins) await(ctx context.Context, c *Conn) error {
+	o.mu.Lock()
+	wanted := o.wanted
+	o.mu.Unlock()
+	if wanted == nil || !c.LogsInPerStream() {
+		return nil
+	}
+	until, cancel := syncutil.Until(ctx, wanted, func() error { return nil })
+	defer cancel()
+	_, err := c.Renewals.get(until, "")
+	if syncutil.Closed(wanted) {
+		c.recheck() // a member of another cluster rejects every token
+		return nil
+	}
+	return err
 }
 
-func (l leaseClient) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest, opts ...grpc.CallOption) (*pb.LeaseRevokeResponse, error) {
-	return call(ctx, l.conn, l.LeaseClient.LeaseRevoke, r, opts...)
+// streamOpened records that the etcd client has opened a stream, for which it has logged in unless
+// it has ShareAuthToken.
+func (t *tokens) streamOpened() {
+	if t.conn.LogsInPerStream() {
+		t.own.done()
+	}
 }
 
-func (l leaseClient) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest, opts ...grpc.CallOption) (*pb.LeaseTimeToLiveResponse, error) {
-	return call(ctx, l.conn, l.LeaseClient.LeaseTimeToLive, r, opts...)
+// done records that the etcd client has logged in.
+func (o *ownLogins) done() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.last = time.Now()
+	if o.wanted != nil {
+		close(o.wanted)
+		o.wanted = nil
+	}
 }
 
-// authClient sends its requests with call.
-type authClient struct {
-	pb.AuthClient
-	conn *Conn
-}
-
-func (a authClient) UserList(ctx context.Context, r *pb.AuthUserListRequest, opts ...grpc.CallOption) (*pb.AuthUserListResponse, error) {
-	return call(ctx, a.conn, a.AuthClient.UserList, r, opts...)
+// since reports whether the etcd client has logged in since then.
+func (o *ownLogins) since(start time.Time) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.last.After(start)
 }

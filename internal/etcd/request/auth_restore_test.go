@@ -1,7 +1,6 @@
 package request
 
 import (
-	"context"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -9,55 +8,10 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
-	"github.com/PumpkinSeed/locker/internal/memetcd"
 	"github.com/PumpkinSeed/locker/internal/simnet"
 )
-
-const password = "secret"
-
-// newSecuredNetwork returns a network to a cluster with authentication, whose user is root.
-func newSecuredNetwork(t *testing.T, members int) (*memetcd.Cluster, *simnet.Network) {
-	cluster := memetcd.New(memetcd.Config{Members: members})
-	t.Cleanup(func() {
-		time.Sleep(time.Hour) // meanwhile, all messages of the closed clients arrive
-		cluster.Close()
-	})
-	addRoot(t, cluster.Leader())
-	network := simnet.New(cluster, 1)
-	network.Written, network.Granted, network.TokenTime = func(string, time.Time, *pb.TxnResponse) {}, func(string, int64) {}, 80*ms
-	return cluster, network
-}
-
-// addRoot turns on authentication, with the user root.
-func addRoot(t *testing.T, leader *memetcd.Member) {
-	_, err := leader.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: password})
-	require.NoError(t, err)
-	_, err = leader.UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
-	require.NoError(t, err)
-	_, err = leader.AuthEnable(t.Context(), &pb.AuthEnableRequest{})
-	require.NoError(t, err)
-}
-
-// newUserConn returns a Conn of the user. before are the interceptors of the etcd client.
-func newUserConn(t *testing.T, network *simnet.Network, before ...grpc.UnaryClientInterceptor) *Conn {
-	options := append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(before...)}, network.Link("client", ms).DialOptions()...)
-	etcd, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{"a", "b", "c"}, Username: "root", Password: password, DialTimeout: time.Minute, DialOptions: options,
-		Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
-	})
-	require.NoError(t, err)
-	conn := NewConn(etcd)
-	conn.TTL = 10 * time.Second
-	t.Cleanup(func() {
-		conn.Close()
-		etcd.Close()
-	})
-	return conn
-}
 
 // awaitLogins returns the time of a login, after so many.
 func awaitLogins(network *simnet.Network, number int) time.Time {
@@ -65,11 +19,6 @@ func awaitLogins(network *simnet.Network, number int) time.Time {
 		time.Sleep(ms)
 	}
 	return time.Now()
-}
-
-// read is a request with the login token.
-func (c *Conn) read(limit time.Duration) error {
-	return Do(within(limit), c, func(ctx context.Context) (*pb.TxnResponse, error) { return c.KV.Txn(ctx, emptyTxn) }).Err
 }
 
 // A cluster that was restored from a backup does not answer requests with a login token from

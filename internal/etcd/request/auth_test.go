@@ -11,7 +11,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -71,27 +70,6 @@ func (s *tokenServer) deny(ctx context.Context, meanwhile func()) error {
 		meanwhile()
 		return rpctypes.ErrGRPCPermissionDenied
 	}))
-}
-
-func TestShareAuthToken_OneRequestForAll(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
-		impatient, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
-		defer cancel()
-		_, err := s.token(impatient)
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		var all sync.WaitGroup
-		for range 100 {
-			all.Go(func() {
-				token, err := s.token(t.Context())
-				if err != nil || token != "token 1" {
-					t.Error(token, err)
-				}
-			})
-		}
-		all.Wait()
-		require.EqualValues(t, 1, s.requests.Load())
-	})
 }
 
 func TestShareAuthToken_AnotherTokenAfterARefusal(t *testing.T) {
@@ -192,117 +170,6 @@ func TestShareAuthToken_LateRefusal(t *testing.T) {
 	})
 }
 
-// The member that got the request for a token is silent. gRPC chooses it again for one of the two
-// requests that follow, and the other one is answered.
-func TestShareAuthToken_SilentMember(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
-		s.conn.Members = func() int { return 3 }
-		s.silent = 2
-		began := time.Now()
-		_, err := s.token(t.Context())
-		require.NoError(t, err)
-		require.Equal(t, loginInterval+time.Second, time.Since(began))
-	})
-}
-
-// While logins get no response, the client sends them at growing intervals, but at least once a
-// minute. It hedges early enough to save a lease with a short TTL.
-func TestShareAuthToken_Backoff(t *testing.T) {
-	for ttl, want := range map[time.Duration][]float64{
-		5 * time.Second:  {0, 1.25, 1.25, 3.75, 3.75, 8.75, 28.75, 88.75, 148.75},
-		15 * time.Second: {0, 3, 3, 15, 63, 123, 183, 243, 243, 300, 303, 303},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			s := newTokenServer(t)
-			s.conn.TTL, s.conn.Members, s.silent = ttl, func() int { return 3 }, 1000
-			defer s.conn.Close()
-			go s.token(t.Context())
-			began := time.Now()
-			for i, seconds := range want {
-				if i+1 < len(want) && want[i+1] == seconds {
-					continue
-				}
-				at := began.Add(time.Duration(seconds * float64(time.Second)))
-				time.Sleep(time.Until(at))
-				synctest.Wait()
-				require.EqualValues(t, i+1, s.requests.Load(), "TTL %v, after %v s", ttl, seconds)
-			}
-		})
-	}
-}
-
-// Logins and grants take seconds, but reads are fast. Expired tokens still cost only one login.
-func TestShareAuthToken_SlowWrites(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cluster, network := newSecuredNetwork(t, 3)
-		network.TokenTime = 2 * time.Second
-		conn := newUserConn(t, network, ShareAuthToken,
-			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				if _, ok := req.(*pb.LeaseGrantRequest); ok {
-					time.Sleep(2500 * ms)
-				}
-				return invoke(ctx, method, req, reply, cc, opts...)
-			})
-		require.NoError(t, conn.start())
-		time.Sleep(time.Minute)
-		before := network.Logins()
-		cluster.ExpireTokens()
-		require.NoError(t, conn.read(time.Minute))
-		time.Sleep(2 * time.Minute)
-		require.Equal(t, 1, network.Logins()-before)
-	})
-}
-
-// A second request would only cost the member more time.
-func TestShareAuthToken_OneSlowMember(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
-		s.conn.Members = func() int { return 1 }
-		s.silent = 1
-		ctx, cancel := context.WithTimeout(t.Context(), loginTimeout-1)
-		defer cancel()
-		_, err := s.token(ctx)
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.EqualValues(t, 1, s.requests.Load())
-		_, err = s.token(t.Context())
-		require.NoError(t, err)
-		require.EqualValues(t, 2, s.requests.Load())
-	})
-}
-
-func TestShareAuthToken_GrowingPausesIfThePasswordIsWrong(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
-		s.err = rpctypes.ErrGRPCAuthFailed
-		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
-			_, err := s.token(t.Context())
-			require.ErrorIs(t, rpctypes.Error(err), rpctypes.ErrAuthFailed)
-		}
-		require.Less(t, s.requests.Load(), int64(12))
-		s.err = nil
-		time.Sleep(maxLoginPause)
-		_, err := s.token(t.Context())
-		require.NoError(t, err)
-	})
-}
-
-// While authentication is off, etcd's client requests a token for each stream. That must not delay
-// the first token after an operator has turned authentication on.
-func TestShareAuthToken_AuthenticationIsTurnedOn(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
-		s.err = rpctypes.ErrGRPCAuthNotEnabled
-		for range 5 {
-			_, err := s.token(t.Context())
-			require.ErrorIs(t, err, rpctypes.ErrGRPCAuthNotEnabled)
-		}
-		s.err = nil
-		_, err := s.token(t.Context())
-		require.NoError(t, err)
-	})
-}
-
 // A program may check the password of a user by a request of its own. No earlier answer may count.
 func TestShareAuthToken_LeavesOtherRequestsAlone(t *testing.T) {
 	calls := 0
@@ -314,105 +181,6 @@ func TestShareAuthToken_LeavesOtherRequestsAlone(t *testing.T) {
 			}))
 	}
 	require.Equal(t, 2, calls)
-}
-
-// Etcd has refused the token of an etcd client without ShareAuthToken, and is silent. Each request
-// waits for the login until its own limit.
-func TestLogin_SilentEtcd(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cluster, network := newSecuredNetwork(t, 1)
-		conn := newUserConn(t, network)
-		cluster.Leader().Pause()
-		defer cluster.Leader().Resume(0)
-		conn.tokens.own.refused(conn, time.Now())
-		for range 100 {
-			start := time.Now()
-			r := Do(within(7*time.Second), conn, func(context.Context) (int, error) { t.Error("sent without a token"); return 0, nil })
-			require.ErrorIs(t, r.Err, ErrNoAnswer)
-			require.Equal(t, 7*time.Second, time.Since(start))
-		}
-	})
-}
-
-// An etcd client without ShareAuthToken logs in once after etcd has refused its token, however many
-// requests need another one.
-func TestLogin_OnceForAllRequests(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cluster, network := newSecuredNetwork(t, 3)
-		conn := newUserConn(t, network)
-		require.NoError(t, conn.read(time.Second))
-		for range 3 {
-			time.Sleep(youth)
-			before := network.Logins()
-			cluster.ExpireTokens()
-			var all sync.WaitGroup
-			for range 20 {
-				all.Go(func() {
-					if err := conn.read(time.Second); err != nil {
-						t.Error(err)
-					}
-				})
-			}
-			all.Wait()
-			require.Equal(t, 1, network.Logins()-before)
-		}
-	})
-}
-
-// Etcd has refused the token of an etcd client without ShareAuthToken. It is busy with logins, so the
-// next one takes five seconds. Each attempt of the request requests a token of its own.
-func TestLogin_SlowAfterARefusal(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cluster, network := newSecuredNetwork(t, 3)
-		network.TokenTime = 5 * time.Second
-		conn := newUserConn(t, network)
-		require.NoError(t, conn.read(time.Minute))
-		before := network.Logins()
-		cluster.ExpireTokens()
-		require.NoError(t, conn.read(time.Minute))
-		require.Less(t, network.Logins()-before, 6)
-	})
-}
-
-// The list of users is the first request after a restart of etcd, which is busy with logins.
-func TestLogin_OnceForTheListOfUsers(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cluster, network := newSecuredNetwork(t, 3)
-		network.TokenTime = 2 * time.Second
-		conn := newUserConn(t, network)
-		require.NoError(t, conn.read(time.Minute))
-		time.Sleep(youth)
-		before := network.Logins()
-		cluster.ExpireTokens()
-		r := Do(within(time.Minute), conn, func(ctx context.Context) (*pb.AuthUserListResponse, error) {
-			return conn.Auth.UserList(ctx, &pb.AuthUserListRequest{})
-		})
-		require.NoError(t, r.Err)
-		require.Equal(t, []string{"root"}, r.Value.Users)
-		require.Equal(t, 1, network.Logins()-before)
-	})
-}
-
-// Requests wait for a login. That must not postpone later hedged requests.
-func TestLogin_DoesNotCountAsLatency(t *testing.T) {
-	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
-		t.Run(what, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				cluster, network := newSecuredNetwork(t, 3)
-				network.TokenTime = 2 * time.Second
-				conn := newUserConn(t, network, interceptors...)
-				require.NoError(t, conn.read(time.Minute))
-				time.Sleep(youth)
-				cluster.ExpireTokens()
-				var all sync.WaitGroup
-				for range 20 {
-					all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
-				}
-				all.Wait()
-				require.Equal(t, minDelay, conn.Delay())
-			})
-		})
-	}
 }
 
 // A client has a password, and a certificate of another user. Etcd has forgotten the token, and the

@@ -1,7 +1,6 @@
 package request
 
 import (
-	"context"
 	"fmt"
 	"time"
 )
@@ -68,44 +67,6 @@ func (c *Conn) observeTwin() {
 func (c *Conn) forgetHistory() {
 	c.term, c.revision = 0, 0
 	c.restores++
-}
-
-// Verify must be called with each newly granted lease before it is used. The first call checks
-// that every endpoint knows the lease, and calls block until that check is done. An unresponsive
-// member delays them only briefly; its late response still counts. Verify returns the result of
-// Usable.
-func (c *Conn) Verify(limit Limit, lease int64) error {
-	if len(c.Etcd.Endpoints()) < 2 {
-		return nil
-	}
-	patience := min(max(maxStart, 4*c.Delay()), time.Until(limit.Deadline)/2)
-	c.mu.Lock()
-	if c.verified == nil {
-		ctx, done := context.WithTimeout(c.tokens.life, patience)
-		c.verified, c.probed = ctx.Done(), time.Now()
-		c.tokens.running.Go(func() {
-			defer done()
-			c.probeEndpoints(lease)
-		})
-	}
-	verified := c.verified
-	c.mu.Unlock()
-	select {
-	case <-verified:
-	case <-limit.Ctx.Done():
-	}
-	return c.Usable()
-}
-
-// recheck compares the cluster IDs of all endpoints in the background, unless the client has just
-// done so.
-func (c *Conn) recheck() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if time.Since(c.probed) >= probeInterval {
-		c.probed = time.Now()
-		c.tokens.running.Go(func() { c.probeEndpoints(noLease) })
-	}
 }
 
 // isMixed reports whether the endpoints are known to belong to two clusters.

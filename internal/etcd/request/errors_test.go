@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -25,4 +26,37 @@ func TestLastAttempt(t *testing.T) {
 	}
 	require.NoError(t, LastAttempt(refused))
 	require.NoError(t, LastAttempt(nil))
+}
+
+func TestClassify_KnowsTheErrorsOfEtcd(t *testing.T) {
+	for want, errs := range map[Class][]error{
+		{true, false}: {
+			rpctypes.ErrPermissionDenied, rpctypes.ErrAuthFailed, rpctypes.ErrInvalidAuthToken, rpctypes.ErrUserEmpty,
+			rpctypes.ErrAuthOldRevision, rpctypes.ErrLeaseNotFound, rpctypes.ErrLeaseExist, rpctypes.ErrLeaseTTLTooLarge,
+			rpctypes.ErrTooManyOps, rpctypes.ErrRequestTooLarge, rpctypes.ErrDuplicateKey, rpctypes.ErrCompacted,
+			status.Error(codes.Unimplemented, "unknown service"),
+			Error(status.Error(codes.ResourceExhausted, "grpc: received message larger than max (3145812 vs. 2097152)")),
+		},
+		{true, true}: {
+			rpctypes.ErrNoLeader, rpctypes.ErrTooManyRequests, status.Error(codes.Unknown, "etcdserver: too many requests"),
+			// The code of a learner's error depends on the version of etcd.
+			status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner"),
+			status.Error(codes.Unavailable, "etcdserver: rpc not supported for learner"),
+			errors.New("etcdserver: no leader"), rpctypes.ErrNotCapable,
+		},
+		{false, false}: {rpctypes.ErrNoSpace, rpctypes.ErrGRPCCorrupt, ErrConnClosed, After(ErrNoAnswer, ErrConnClosed), status.Error(codes.ResourceExhausted, "out of memory")},
+		{false, true}: {
+			rpctypes.ErrTimeout, rpctypes.ErrTimeoutDueToLeaderFail, rpctypes.ErrTimeoutDueToConnectionLost,
+			rpctypes.ErrTimeoutWaitAppliedIndex, rpctypes.ErrLeaderChanged, rpctypes.ErrStopped, rpctypes.ErrUnhealthy,
+			status.Error(codes.Unavailable, "error reading from server: EOF"), status.Error(codes.Internal, "stream terminated"),
+			status.Error(codes.Canceled, "grpc: the client connection is closing"), status.Error(codes.DeadlineExceeded, "by the server"),
+			context.DeadlineExceeded, context.Canceled, errors.New("etcdserver: raft proposal dropped"),
+			ErrStaleLeader, Pending(rpctypes.ErrTooManyRequests), ErrTooLate, After(ErrNoAnswer, rpctypes.ErrInvalidAuthToken),
+		},
+	} {
+		for _, err := range errs {
+			require.Equal(t, want, Classify(err), "%v", err)
+			require.Equal(t, want, Classify(fmt.Errorf("wrapped: %w", err)), "wrapped %v", err)
+		}
+	}
 }

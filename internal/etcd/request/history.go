@@ -1,14 +1,11 @@
 package request
 
 import (
-	"cmp"
 	"context"
-	"errors"
-	"slices"
+	"fmt"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 )
 
 // A Moment is what the client knew about etcd's revision and Raft term when it sent a request.
@@ -49,6 +46,53 @@ func (m Moment) Lags(h *pb.ResponseHeader) bool {
 	return h.GetRevision() > 0 && h.GetRevision() < m.revision
 }
 
+// Observe records the cluster and the Raft term in the header of an answer. It returns
+// ErrStaleLeader if the term is lower than in an earlier answer. Such a leader was paused, and has
+// not noticed yet that it was replaced. Observe returns an error that wraps ErrTwoClusters if the
+// endpoints belong to more than one cluster.
+func (c *Conn) Observe(h *pb.ResponseHeader) error {
+	if err := c.observeCluster(h.GetClusterId()); err != nil {
+		return err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if h.GetRaftTerm() < c.term {
+		return ErrStaleLeader
+	}
+	c.term = h.GetRaftTerm()
+	return nil
+}
+
+// ObserveQuorum is Observe for the answer to a request that went through Raft. sent is the Moment
+// of the request. Etcd applies such a request after everything that it committed before. So a lower
+// revision proves that the cluster was rolled back.
+//
+// The term of a quorum never decreases, unless an operator restores the cluster. So a lower term
+// replaces the recorded one. But if the recorded term has changed since the request, the answer is
+// only late. The recorded term then stays, because the client must not trust a replaced leader
+// again.
+func (c *Conn) ObserveQuorum(sent Moment, h *pb.ResponseHeader) error {
+	if err := c.observeCluster(h.GetClusterId()); err != nil {
+		return err
+	}
+	c.mu.Lock()
+	if c.term == sent.term {
+		c.term = h.GetRaftTerm()
+	}
+	c.term = max(c.term, h.GetRaftTerm())
+	rolledBack := sent.Lags(h) && sent.restores == c.restores
+	if rolledBack {
+		c.restores++
+		c.revision = h.GetRevision()
+	}
+	c.mu.Unlock()
+	if rolledBack {
+		c.OnDataLost(fmt.Errorf("%w: from revision %d to %d", ErrRolledBack, sent.revision, h.GetRevision()))
+	}
+	sent.Committed(h.GetRevision())
+	return nil
+}
+
 // maxCheck is how long the answer to CheckHistory may take.
 const maxCheck = time.Minute
 
@@ -71,54 +115,3 @@ func (m Moment) CheckHistory(h *pb.ResponseHeader) {
 // emptyTxn changes nothing. A nested transaction goes through Raft, and an empty one needs no right
 // to any key.
 var emptyTxn = &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}}}
-
-// kvClient checks the answers to transactions, and returns the errors of etcd.
-type kvClient struct {
-	pb.KVClient
-	conn *Conn
-}
-
-var errLags = errors.New("etcd member returned stale data")
-
-// Txn returns the first error that leaves the outcome unknown, even if a later attempt succeeds.
-// The interceptor of clientv3 resends a transaction that a proxy has cancelled, although etcd may
-// have applied it. The caller would not expect the effect of that first attempt in the second
-// answer.
-func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOption) (*pb.TxnResponse, error) {
-	var unknown error
-	refused := false // a member has refused the token, and etcd's client has got another one
-	attempted := grpc.OnFinish(func(err error) {
-		if err = Error(err); unknown == nil && err != nil && !Classify(err).NotApplied {
-			unknown = err
-		}
-		if refused && (err == nil || AuthTokenRejected(err)) {
-			k.conn.recheck()
-		}
-		refused = AuthTokenRejected(err)
-	})
-	var throughRaft, needsQuorum bool // etcd sends everything but plain reads through Raft
-	for _, op := range slices.Concat(t.Success, t.Failure) {
-		throughRaft = throughRaft || op.GetRequestRange() == nil
-		needsQuorum = needsQuorum || !op.GetRequestRange().GetSerializable()
-	}
-	sent := k.conn.Now()
-	resp, err := call(ctx, k.conn, k.KVClient.Txn, t, append(opts, NoRecvLimit, attempted)...)
-	if err = cmp.Or(unknown, err); err != nil {
-		return nil, Error(err)
-	}
-	if throughRaft {
-		return resp, k.conn.ObserveQuorum(sent, resp.Header)
-	}
-	// The term does not matter, because the revision shows whether a read is old.
-	if err := k.conn.Observe(resp.Header); errors.Is(err, ErrTwoClusters) {
-		return nil, err
-	}
-	if needsQuorum && sent.Lags(resp.Header) {
-		// A leader that was paused may return old data. Only an answer through Raft shows whether
-		// the cluster was rolled back.
-		k.Txn(ctx, emptyTxn)
-		return nil, errLags
-	}
-	sent.Committed(resp.Header.GetRevision())
-	return resp, nil
-}

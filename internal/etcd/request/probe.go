@@ -23,6 +23,44 @@ const (
 	noLease = 0
 )
 
+// Verify must be called with each newly granted lease before it is used. The first call checks
+// that every endpoint knows the lease, and calls block until that check is done. An unresponsive
+// member delays them only briefly; its late response still counts. Verify returns the result of
+// Usable.
+func (c *Conn) Verify(limit Limit, lease int64) error {
+	if len(c.Etcd.Endpoints()) < 2 {
+		return nil
+	}
+	patience := min(max(maxStart, 4*c.Delay()), time.Until(limit.Deadline)/2)
+	c.mu.Lock()
+	if c.verified == nil {
+		ctx, done := context.WithTimeout(c.tokens.life, patience)
+		c.verified, c.probed = ctx.Done(), time.Now()
+		c.tokens.running.Go(func() {
+			defer done()
+			c.probeEndpoints(lease)
+		})
+	}
+	verified := c.verified
+	c.mu.Unlock()
+	select {
+	case <-verified:
+	case <-limit.Ctx.Done():
+	}
+	return c.Usable()
+}
+
+// recheck compares the cluster IDs of all endpoints in the background, unless the client has just
+// done so.
+func (c *Conn) recheck() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Since(c.probed) >= probeInterval {
+		c.probed = time.Now()
+		c.tokens.running.Go(func() { c.probeEndpoints(noLease) })
+	}
+}
+
 // probeEndpoints finds out which cluster each endpoint belongs to. It only reads, and on a healthy
 // cluster none of its requests fails.
 func (c *Conn) probeEndpoints(lease int64) {
@@ -44,22 +82,6 @@ func (c *Conn) probeEndpoints(lease int64) {
 		if member != nil {
 			member.Close()
 		}
-	}
-}
-
-// probe checks one member. If the member knows the lease, probe sends it to witnesses.
-func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) {
-	header, missing, err := lookUp(ctx, member, lease)
-	if AuthTokenRejected(err) {
-		header = c.headerOfRejection(ctx, member)
-	}
-	if c.observeCluster(header.GetClusterId()) != nil || err != nil {
-		return
-	}
-	if !missing {
-		witnesses <- member
-	} else if confirmMissing(ctx, member, lease, witnesses) {
-		c.observeTwin()
 	}
 }
 
@@ -92,6 +114,22 @@ func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
 		return member
 	case <-ctx.Done():
 		return nil
+	}
+}
+
+// probe checks one member. If the member knows the lease, probe sends it to witnesses.
+func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) {
+	header, missing, err := lookUp(ctx, member, lease)
+	if AuthTokenRejected(err) {
+		header = c.headerOfRejection(ctx, member)
+	}
+	if c.observeCluster(header.GetClusterId()) != nil || err != nil {
+		return
+	}
+	if !missing {
+		witnesses <- member
+	} else if confirmMissing(ctx, member, lease, witnesses) {
+		c.observeTwin()
 	}
 }
 

@@ -5,9 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
 )
 
@@ -103,17 +101,4 @@ func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempt
 // StreamNeedsLogin reports whether opening a stream now would cost a login.
 func (c *Conn) StreamNeedsLogin() bool {
 	return c.Etcd.Username != "" && (c.LogsInPerStream() || c.tokens.shared.known() == nil)
-}
-
-// KeepAliveOnce sends a single keepalive, without retries. On the wire, a unary call is a stream
-// with one message in each direction, but clientv3 doesn't log in before it sends one.
-func (c *Conn) KeepAliveOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (*pb.LeaseKeepAliveResponse, error) {
-	if err := c.tokens.own.await(ctx, c); err != nil {
-		return nil, err
-	}
-	invoke := func(ctx context.Context, r *pb.LeaseKeepAliveRequest, opts ...grpc.CallOption) (*pb.LeaseKeepAliveResponse, error) {
-		resp := &pb.LeaseKeepAliveResponse{}
-		return resp, c.Etcd.ActiveConnection().Invoke(ctx, "/etcdserverpb.Lease/LeaseKeepAlive", r, resp, opts...)
-	}
-	return call(c.tokens.mark(clientv3.WithRequireLeader(ctx)), c, invoke, r)
 }

@@ -1,0 +1,113 @@
+package request
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+)
+
+// Etcd has refused the token of an etcd client without ShareAuthToken, and is silent. Each request
+// waits for the login until its own limit.
+func TestLogin_SilentEtcd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 1)
+		conn := newUserConn(t, network)
+		cluster.Leader().Pause()
+		defer cluster.Leader().Resume(0)
+		conn.tokens.own.refused(conn, time.Now())
+		for range 100 {
+			start := time.Now()
+			r := Do(within(7*time.Second), conn, func(context.Context) (int, error) { t.Error("sent without a token"); return 0, nil })
+			require.ErrorIs(t, r.Err, ErrNoAnswer)
+			require.Equal(t, 7*time.Second, time.Since(start))
+		}
+	})
+}
+
+// An etcd client without ShareAuthToken logs in once after etcd has refused its token, however many
+// requests need another one.
+func TestLogin_OnceForAllRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Second))
+		for range 3 {
+			time.Sleep(youth)
+			before := network.Logins()
+			cluster.ExpireTokens()
+			var all sync.WaitGroup
+			for range 20 {
+				all.Go(func() {
+					if err := conn.read(time.Second); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			all.Wait()
+			require.Equal(t, 1, network.Logins()-before)
+		}
+	})
+}
+
+// Etcd has refused the token of an etcd client without ShareAuthToken. It is busy with logins, so the
+// next one takes five seconds. Each attempt of the request requests a token of its own.
+func TestLogin_SlowAfterARefusal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 5 * time.Second
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Minute))
+		before := network.Logins()
+		cluster.ExpireTokens()
+		require.NoError(t, conn.read(time.Minute))
+		require.Less(t, network.Logins()-before, 6)
+	})
+}
+
+// The list of users is the first request after a restart of etcd, which is busy with logins.
+func TestLogin_OnceForTheListOfUsers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 2 * time.Second
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Minute))
+		time.Sleep(youth)
+		before := network.Logins()
+		cluster.ExpireTokens()
+		r := Do(within(time.Minute), conn, func(ctx context.Context) (*pb.AuthUserListResponse, error) {
+			return conn.Auth.UserList(ctx, &pb.AuthUserListRequest{})
+		})
+		require.NoError(t, r.Err)
+		require.Equal(t, []string{"root"}, r.Value.Users)
+		require.Equal(t, 1, network.Logins()-before)
+	})
+}
+
+// Requests wait for a login. That must not postpone later hedged requests.
+func TestLogin_DoesNotCountAsLatency(t *testing.T) {
+	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cluster, network := newSecuredNetwork(t, 3)
+				network.TokenTime = 2 * time.Second
+				conn := newUserConn(t, network, interceptors...)
+				require.NoError(t, conn.read(time.Minute))
+				time.Sleep(youth)
+				cluster.ExpireTokens()
+				var all sync.WaitGroup
+				for range 20 {
+					all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
+				}
+				all.Wait()
+				require.Equal(t, minDelay, conn.Delay())
+			})
+		})
+	}
+}

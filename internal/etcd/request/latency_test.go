@@ -1,0 +1,58 @@
+package request
+
+import (
+	"context"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+func TestDelay_FollowsTheLatencyOfAnswers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := newConn(t)
+		do := func(took time.Duration, err error) {
+			Do(within(200*ms), conn, func(context.Context) (int, error) { time.Sleep(took); return 0, err })
+		}
+		require.Equal(t, 25*ms, conn.Delay())
+		do(16*ms, nil)
+		require.Equal(t, 32*ms, conn.Delay(), "the second request must not be hedged just as it returns")
+		for range 50 {
+			do(16*ms, nil)
+			do(ms, rpctypes.ErrPermissionDenied)
+		}
+		require.InDelta(t, 64*ms, conn.Delay(), float64(ms))
+	})
+}
+
+// Many requests wait out an election together. That must not postpone later hedges by seconds.
+func TestDelay_AfterAnElection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := newConn(t)
+		var all sync.WaitGroup
+		for range 20 {
+			all.Go(func() {
+				Do(within(time.Minute), conn, func(context.Context) (int, error) { time.Sleep(2 * time.Second); return 0, nil })
+			})
+		}
+		all.Wait()
+		require.LessOrEqual(t, conn.Delay(), 400*ms)
+	})
+}
+
+// An answer takes 30 ms. As soon as a client has the first one, it does not take a pause of twice
+// that time for silence.
+func TestSilent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := newConn(t)
+		Do(within(200*ms), conn, func(context.Context) (int, error) { time.Sleep(30 * ms); return 0, nil })
+		time.Sleep(60 * ms)
+		require.False(t, conn.Unresponsive(time.Time{}))
+		time.Sleep(time.Second)
+		require.True(t, conn.Unresponsive(time.Time{}))
+		require.False(t, conn.Unresponsive(time.Now()))
+	})
+}
