@@ -30,10 +30,7 @@ import (
 //
 // The file own.go is for an etcd client without ShareAuthToken.
 type tokens struct {
-	conn    *Conn
-	running syncutil.Group
-	life    context.Context // of the requests for a token
-	end     context.CancelFunc
+	conn *Conn
 
 	intercepted atomic.Bool // the etcd client has ShareAuthToken
 	shared      login[*pb.AuthenticateResponse]

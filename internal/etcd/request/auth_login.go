@@ -43,13 +43,13 @@ const (
 // get returns the last result, or the error of the last request. If there is neither, get sends a
 // request, or waits for the one that is under way.
 func (l *login[T]) get(ctx context.Context, send func(context.Context) (T, error)) (*result[T], error) {
-	life := l.conn.tokens.life
+	life := l.conn.life
 	l.mu.Lock()
 	last := l.last
 	if last == nil || syncutil.Closed(last.done) && last.err != nil && !time.Now().Before(last.retry) {
 		last = &result[T]{done: make(chan struct{})}
 		l.last = last
-		l.conn.tokens.running.Go(func() {
+		l.conn.tasks.Go(func() {
 			// The values of ctx stay, because interceptors may use them.
 			ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 			defer context.AfterFunc(life, cancel)()

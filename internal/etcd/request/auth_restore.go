@@ -39,7 +39,7 @@ const (
 // it when a request stays unanswered.
 func (t *tokens) suspect() {
 	if t.conn.Etcd.Username != "" && t.conn.SinceResponse() >= suspectAfter && t.checking.CompareAndSwap(false, true) {
-		t.running.Go(t.check)
+		t.conn.tasks.Go(t.check)
 	}
 }
 
@@ -48,10 +48,10 @@ func (t *tokens) suspect() {
 func (t *tokens) check() {
 	defer t.checking.Store(false)
 	ttl := cmp.Or(t.conn.TTL, maxCheckDelay)
-	syncutil.Sleep(t.life, rand.N(min(ttl, maxCheckDelay)))
+	syncutil.Sleep(t.conn.life, rand.N(min(ttl, maxCheckDelay)))
 	if t.isDead() {
 		t.replace()
-		syncutil.Sleep(t.life, ttl)
+		syncutil.Sleep(t.conn.life, ttl)
 	}
 }
 
@@ -69,7 +69,7 @@ func (t *tokens) isDead() bool {
 
 // answers reports whether etcd answers a request, or refuses it.
 func (t *tokens) answers(send func(context.Context) (any, error)) bool {
-	r := do(Limit{Ctx: t.life, Deadline: time.Now().Add(comparisonTime)}, t.conn, send)
+	r := do(Limit{Ctx: t.conn.life, Deadline: time.Now().Add(comparisonTime)}, t.conn, send)
 	return !errors.Is(r.Err, ErrNoAnswer)
 }
 
@@ -77,7 +77,7 @@ func (t *tokens) answers(send func(context.Context) (any, error)) bool {
 // then uses the new token for all requests, including those of the program.
 func (t *tokens) replace() {
 	t.shared.forget(t.shared.known())
-	ctx, cancel := context.WithTimeout(t.life, loginTimeout)
+	ctx, cancel := context.WithTimeout(t.conn.life, loginTimeout)
 	defer cancel()
 	s, err := t.conn.Watches.openAnother(ctx, ctx, "", 1)
 	if err != nil {

@@ -104,9 +104,9 @@ func (m Moment) CheckHistory(h *pb.ResponseHeader) {
 	if !m.Lags(h) || !c.checking.CompareAndSwap(false, true) {
 		return
 	}
-	c.tokens.running.Go(func() {
+	c.tasks.Go(func() {
 		defer c.checking.Store(false)
-		ctx, cancel := context.WithTimeout(c.tokens.life, maxCheck)
+		ctx, cancel := context.WithTimeout(c.life, maxCheck)
 		defer cancel()
 		c.KV.Txn(c.tokens.mark(ctx), emptyTxn)
 	})

@@ -34,9 +34,9 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 	patience := min(max(maxStart, 4*c.Delay()), time.Until(limit.Deadline)/2)
 	c.mu.Lock()
 	if c.verified == nil {
-		ctx, done := context.WithTimeout(c.tokens.life, patience)
+		ctx, done := context.WithTimeout(c.life, patience)
 		c.verified, c.probed = ctx.Done(), time.Now()
-		c.tokens.running.Go(func() {
+		c.tasks.Go(func() {
 			defer done()
 			c.probeEndpoints(lease)
 		})
@@ -57,14 +57,14 @@ func (c *Conn) recheck() {
 	defer c.mu.Unlock()
 	if time.Since(c.probed) >= probeInterval {
 		c.probed = time.Now()
-		c.tokens.running.Go(func() { c.probeEndpoints(noLease) })
+		c.tasks.Go(func() { c.probeEndpoints(noLease) })
 	}
 }
 
 // probeEndpoints finds out which cluster each endpoint belongs to. It only reads, and on a healthy
 // cluster none of its requests fails.
 func (c *Conn) probeEndpoints(lease int64) {
-	ctx, cancel := context.WithTimeout(c.tokens.life, probeTimeout)
+	ctx, cancel := context.WithTimeout(c.life, probeTimeout)
 	defer cancel()
 	endpoints := c.Etcd.Endpoints()
 	members := make([]*grpc.ClientConn, len(endpoints)) // gRPC doesn't let a request choose its member

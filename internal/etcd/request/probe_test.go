@@ -149,8 +149,8 @@ func TestVerify_BlockingDialer(t *testing.T) {
 		require.NoError(t, conn.start())
 		require.LessOrEqual(t, time.Since(began), maxStart+youth)
 		began = time.Now()
-		conn.tokens.end()
-		conn.tokens.running.Wait()
+		conn.cancel()
+		conn.tasks.Wait()
 		require.Zero(t, time.Since(began))
 	})
 }

@@ -57,7 +57,7 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 func (o *Opener[T]) get(ctx context.Context, avoid string) (*result[*Stream[T]], error) {
 	var opened atomic.Bool // by one of several attempts
 	return o.login.get(ctx, func(ctx context.Context) (*Stream[T], error) {
-		s, err := o.openAnother(ctx, o.conn.tokens.life, avoid, 2)
+		s, err := o.openAnother(ctx, o.conn.life, avoid, 2)
 		if err == nil && !opened.CompareAndSwap(false, true) {
 			s.Cancel()
 			err = context.Canceled
