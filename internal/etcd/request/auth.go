@@ -119,7 +119,7 @@ const youth = time.Second
 // refused records that a member has rejected a token. While the endpoints belong to two clusters,
 // one of them rejects every token, so logging in again would not help.
 func (t *tokens) refused(used *token) {
-	if used != nil && time.Since(used.got) >= youth && !t.conn.isMixed() {
+	if used != nil && time.Since(used.got) >= youth && t.conn.cluster.err() == nil {
 		t.shared.forget(used)
 	}
 }

@@ -2,6 +2,7 @@ package request
 
 import (
 	"fmt"
+	"sync"
 	"time"
 )
 
@@ -14,14 +15,24 @@ import (
 // The client therefore probes every endpoint before it uses its first lease, and again after a
 // member has rejected its auth token. Clusters that share an ID and reject each other's auth tokens
 // are not detected, because telling them apart takes repeated logins.
-const (
-	// maxStart is how long a new client waits for the probe of an unresponsive member, unless its
-	// other requests are slow too.
-	maxStart = 500 * time.Millisecond
 
-	// probeInterval is the shortest time between two rounds of probes.
-	probeInterval = time.Second
-)
+// A clusterIdentity tracks which cluster the responses come from. A conflict begins when a second
+// cluster responds, and lasts until [Conn.Settle] accepts one of the two.
+//
+// The methods that accept a new cluster reset the [history] before they release mu. Otherwise a
+// response from that cluster could pass the ID check and be compared with the old cluster's term
+// and revision.
+type clusterIdentity struct {
+	mu        sync.Mutex // guards the fields below; acquired before history.mu
+	id        uint64     // cluster ID in the most recent response that had one
+	lastSeen  time.Time  // when that response arrived
+	lastProbe time.Time  // when the most recent round of probes began
+
+	conflict  error         // wraps ErrTwoClusters; nil if there is no conflict
+	sharedID  bool          // the two clusters share an ID, so the conflict is permanent
+	soleFor   time.Duration // how long only one cluster has been responding, as of countedTo
+	countedTo time.Time     // when soleFor was last updated or reset
+}
 
 // observeCluster checks the cluster ID in a response. After a TTL without any response, all leases
 // have expired, so the client accepts a new ID: an operator may have restored a backup.
@@ -29,85 +40,103 @@ func (c *Conn) observeCluster(id uint64) error {
 	if id == 0 {
 		return nil
 	}
-	c.mu.Lock()
-	var lost error
-	switch {
-	case c.cluster == 0 || id == c.cluster:
-	case c.mixed != nil:
-		c.settled, c.counted = 0, time.Now()
-	case c.TTL > 0 && time.Since(c.identified) > c.TTL:
-		lost = fmt.Errorf("%w: from cluster %x to %x", ErrRolledBack, c.cluster, id)
-		c.forgetHistory()
-	default:
-		c.mixed = fmt.Errorf("%w: %x and %x", ErrTwoClusters, c.cluster, id)
-		c.settled, c.counted = 0, time.Now()
-		lost = c.mixed
-	}
-	c.cluster, c.identified = id, time.Now()
-	err := c.mixed
-	c.mu.Unlock()
+	lost, conflict := c.cluster.observe(id, c.TTL, &c.history)
 	if lost != nil {
 		c.OnDataLost(lost)
 	}
-	return err
+	return conflict
 }
 
-// observeTwin records that an endpoint belongs to another cluster with the same ID. That is final,
-// because responses don't show when one of the two clusters is gone.
-func (c *Conn) observeTwin() {
-	c.mu.Lock()
-	err := fmt.Errorf("%w that share the ID %x", ErrTwoClusters, c.cluster)
-	c.mixed, c.twins = err, true
-	c.mu.Unlock()
-	c.OnDataLost(err)
+// observe records a nonzero cluster ID. It returns the error to pass to [Conn.OnDataLost], if any,
+// and the current conflict, if any.
+func (ci *clusterIdentity) observe(id uint64, ttl time.Duration, h *history) (lost, conflict error) {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	switch {
+	case ci.id == 0 || id == ci.id:
+	case ci.conflict != nil:
+		ci.soleFor, ci.countedTo = 0, time.Now()
+	case ttl > 0 && time.Since(ci.lastSeen) > ttl:
+		lost = fmt.Errorf("%w: from cluster %x to %x", ErrRolledBack, ci.id, id)
+		h.reset()
+	default:
+		ci.conflict = fmt.Errorf("%w: %x and %x", ErrTwoClusters, ci.id, id)
+		ci.soleFor, ci.countedTo = 0, time.Now()
+		lost = ci.conflict
+	}
+	ci.id, ci.lastSeen = id, time.Now()
+	return lost, ci.conflict
 }
 
-// forgetHistory makes the client trust the revisions and terms of another cluster. The caller must
-// hold mu.
-func (c *Conn) forgetHistory() {
-	c.term, c.revision = 0, 0
-	c.restores++
+// observeSharedID records that an endpoint belongs to another cluster with the same ID, and returns
+// the conflict. It is permanent, because responses don't show when one of the two clusters is gone.
+func (ci *clusterIdentity) observeSharedID() error {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	ci.conflict = fmt.Errorf("%w that share the ID %x", ErrTwoClusters, ci.id)
+	ci.sharedID = true
+	return ci.conflict
 }
 
-// isMixed reports whether the endpoints are known to belong to two clusters.
-func (c *Conn) isMixed() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.mixed != nil
+// err returns the current conflict, or nil.
+func (ci *clusterIdentity) err() error {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	return ci.conflict
 }
 
 // Settle must be called about once a second while Usable returns ErrTwoClusters. Once only one
 // cluster has responded for a TTL, the client accepts it: an operator has replaced the other one
 // with a backup, and all earlier leases have expired.
 func (c *Conn) Settle() {
-	c.mu.Lock()
-	if c.twins {
-		c.mu.Unlock()
+	lost, permanent := c.cluster.settle(c.TTL, &c.history)
+	if permanent {
 		return
 	}
-	now := time.Now()
-	if !c.identified.Before(c.probed) { // a member has responded since the last probes
-		c.settled += min(now.Sub(c.counted), 2*probeInterval) // a paused process probes nothing
-	}
-	c.counted = now
-	accepted := c.mixed != nil && c.TTL > 0 && c.settled > c.TTL
-	if accepted {
-		c.mixed = nil
-		c.forgetHistory()
-	}
-	cluster := c.cluster
-	c.mu.Unlock()
-	if accepted {
-		c.OnDataLost(fmt.Errorf("%w: only cluster %x is responding", ErrRolledBack, cluster))
+	if lost != nil {
+		c.OnDataLost(lost)
 	}
 	c.Redial()         // the probes may need a login
 	c.tokens.suspect() // a restored cluster ignores requests with an earlier auth token
 	c.recheck()
 }
 
+// settle advances soleFor, and resolves the conflict once it exceeds ttl. In that case it returns
+// the error to pass to [Conn.OnDataLost]. It does nothing if the conflict is permanent.
+func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, permanent bool) {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	if ci.sharedID {
+		return nil, true
+	}
+	now := time.Now()
+	if !ci.lastSeen.Before(ci.lastProbe) { // a member has responded since the last probes
+		ci.soleFor += min(now.Sub(ci.countedTo), 2*probeInterval) // a paused process probes nothing
+	}
+	ci.countedTo = now
+	if ci.conflict != nil && ttl > 0 && ci.soleFor > ttl {
+		ci.conflict = nil
+		h.reset()
+		lost = fmt.Errorf("%w: only cluster %x is responding", ErrRolledBack, ci.id)
+	}
+	return lost, false
+}
+
 // restartCountdown makes Settle wait for another TTL.
-func (c *Conn) restartCountdown() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.settled, c.counted = 0, time.Now()
+func (ci *clusterIdentity) restartCountdown() {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	ci.soleFor, ci.countedTo = 0, time.Now()
+}
+
+// beginProbes records that a round of probes begins now, and returns true, unless the previous
+// round began less than minInterval ago.
+func (ci *clusterIdentity) beginProbes(minInterval time.Duration) bool {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	if time.Since(ci.lastProbe) < minInterval {
+		return false
+	}
+	ci.lastProbe = time.Now()
+	return true
 }

@@ -3,10 +3,59 @@ package request
 import (
 	"context"
 	"fmt"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
+
+// A history is what the client knows about the cluster's Raft term and revision. Comparing
+// responses with it reveals a deposed etcd leader, a lagging member, or a rollback.
+type history struct {
+	checking atomic.Bool // a request from [Moment.CheckHistory] is in flight
+
+	mu       sync.Mutex // guards the fields below
+	term     uint64     // highest Raft term seen since the last restore
+	revision int64      // highest revision known to be committed since the last restore
+	restores int        // counts rollbacks and resets, so that a Moment from before one can be ignored
+}
+
+// reset forgets the term and revision, so that the client trusts those of another cluster.
+func (h *history) reset() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.term, h.revision = 0, 0
+	h.restores++
+}
+
+// observeTerm records a Raft term, or returns [ErrStaleLeader] if a higher one is known.
+func (h *history) observeTerm(term uint64) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if term < h.term {
+		return ErrStaleLeader
+	}
+	h.term = term
+	return nil
+}
+
+// observeQuorum records the Raft term of a response that went through Raft, and reports whether
+// the response reveals a rollback that wasn't known yet.
+func (h *history) observeQuorum(sent Moment, header *pb.ResponseHeader) (rolledBack bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.term == sent.term {
+		h.term = header.GetRaftTerm()
+	}
+	h.term = max(h.term, header.GetRaftTerm())
+	rolledBack = sent.Lags(header) && sent.restores == h.restores
+	if rolledBack {
+		h.restores++
+		h.revision = header.GetRevision()
+	}
+	return rolledBack
+}
 
 // A Moment is what the client knew about etcd's revision and Raft term when it sent a request.
 // Answers can arrive in another order than the requests, so the client compares each answer with
@@ -20,9 +69,10 @@ type Moment struct {
 
 // Now returns the Moment for a request that the client is about to send.
 func (c *Conn) Now() Moment {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return Moment{c, c.restores, c.revision, c.term}
+	h := &c.history
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return Moment{c, h.restores, h.revision, h.term}
 }
 
 // Revision returns the highest revision that was known to be committed at m.
@@ -34,10 +84,11 @@ func (m Moment) Term() uint64 { return m.term }
 // Committed records that etcd has committed a revision. The record has no effect if the cluster was
 // rolled back after m.
 func (m Moment) Committed(revision int64) {
-	m.conn.mu.Lock()
-	defer m.conn.mu.Unlock()
-	if m.restores == m.conn.restores {
-		m.conn.revision = max(m.conn.revision, revision)
+	h := &m.conn.history
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if m.restores == h.restores {
+		h.revision = max(h.revision, revision)
 	}
 }
 
@@ -54,13 +105,7 @@ func (c *Conn) Observe(h *pb.ResponseHeader) error {
 	if err := c.observeCluster(h.GetClusterId()); err != nil {
 		return err
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if h.GetRaftTerm() < c.term {
-		return ErrStaleLeader
-	}
-	c.term = h.GetRaftTerm()
-	return nil
+	return c.history.observeTerm(h.GetRaftTerm())
 }
 
 // ObserveQuorum is Observe for the answer to a request that went through Raft. sent is the Moment
@@ -75,18 +120,7 @@ func (c *Conn) ObserveQuorum(sent Moment, h *pb.ResponseHeader) error {
 	if err := c.observeCluster(h.GetClusterId()); err != nil {
 		return err
 	}
-	c.mu.Lock()
-	if c.term == sent.term {
-		c.term = h.GetRaftTerm()
-	}
-	c.term = max(c.term, h.GetRaftTerm())
-	rolledBack := sent.Lags(h) && sent.restores == c.restores
-	if rolledBack {
-		c.restores++
-		c.revision = h.GetRevision()
-	}
-	c.mu.Unlock()
-	if rolledBack {
+	if c.history.observeQuorum(sent, h) {
 		c.OnDataLost(fmt.Errorf("%w: from revision %d to %d", ErrRolledBack, sent.revision, h.GetRevision()))
 	}
 	sent.Committed(h.GetRevision())
@@ -101,11 +135,11 @@ const maxCheck = time.Minute
 // cluster was rolled back. CheckHistory then asks a quorum, in the background.
 func (m Moment) CheckHistory(h *pb.ResponseHeader) {
 	c := m.conn
-	if !m.Lags(h) || !c.checking.CompareAndSwap(false, true) {
+	if !m.Lags(h) || !c.history.checking.CompareAndSwap(false, true) {
 		return
 	}
 	c.tasks.Go(func() {
-		defer c.checking.Store(false)
+		defer c.history.checking.Store(false)
 		ctx, cancel := context.WithTimeout(c.life, maxCheck)
 		defer cancel()
 		c.KV.Txn(c.tokens.mark(ctx), emptyTxn)

@@ -34,9 +34,9 @@ func TestObserveQuorum_LowersTheTermOnlyAfterARestore(t *testing.T) {
 		{"late response from a restored cluster", 5, 3, 2, 3},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			conn := Conn{term: c.current}
+			conn := Conn{history: history{term: c.current}}
 			require.NoError(t, conn.ObserveQuorum(Moment{conn: &conn, term: c.before}, &pb.ResponseHeader{RaftTerm: c.answer}))
-			require.Equal(t, c.want, conn.term)
+			require.Equal(t, c.want, conn.history.term)
 		})
 	}
 }

@@ -12,6 +12,13 @@ import (
 )
 
 const (
+	// maxStart is how long a new client waits for the probe of an unresponsive member, unless its
+	// other requests are slow too.
+	maxStart = 500 * time.Millisecond
+
+	// probeInterval is the shortest time between two rounds of probes.
+	probeInterval = time.Second
+
 	// probeTimeout is how long a member may take to respond to a probe.
 	probeTimeout = time.Minute
 
@@ -23,6 +30,14 @@ const (
 	noLease = 0
 )
 
+// probes is the state that rounds of probes share. A probe asks one endpoint which cluster it
+// belongs to; see [clusterIdentity].
+type probes struct {
+	verifyOnce sync.Once       // starts the round for the first lease, and sets verified
+	verified   <-chan struct{} // closed when [Conn.Verify] no longer blocks
+	dialing    sync.Map        // endpoint -> chan struct{}, which is full while a probe dials it
+}
+
 // Verify must be called with each newly granted lease before it is used. The first call checks
 // that every endpoint knows the lease, and calls block until that check is done. An unresponsive
 // member delays them only briefly; its late response still counts. Verify returns the result of
@@ -32,19 +47,17 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 		return nil
 	}
 	patience := min(max(maxStart, 4*c.Delay()), time.Until(limit.Deadline)/2)
-	c.mu.Lock()
-	if c.verified == nil {
+	c.probes.verifyOnce.Do(func() {
 		ctx, done := context.WithTimeout(c.life, patience)
-		c.verified, c.probed = ctx.Done(), time.Now()
+		c.probes.verified = ctx.Done()
+		c.cluster.beginProbes(0)
 		c.tasks.Go(func() {
 			defer done()
 			c.probeEndpoints(lease)
 		})
-	}
-	verified := c.verified
-	c.mu.Unlock()
+	})
 	select {
-	case <-verified:
+	case <-c.probes.verified:
 	case <-limit.Ctx.Done():
 	}
 	return c.Usable()
@@ -53,10 +66,7 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 // recheck compares the cluster IDs of all endpoints in the background, unless the client has just
 // done so.
 func (c *Conn) recheck() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if time.Since(c.probed) >= probeInterval {
-		c.probed = time.Now()
+	if c.cluster.beginProbes(probeInterval) {
 		c.tasks.Go(func() { c.probeEndpoints(noLease) })
 	}
 }
@@ -90,7 +100,7 @@ func (c *Conn) probeEndpoints(lease int64) {
 // With grpc.WithBlock, clientv3 keeps dialing a member that is down, and only closing the etcd
 // client is sure to stop it. Nothing waits for the goroutine, but each endpoint has at most one.
 func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
-	stored, _ := c.dialing.LoadOrStore(endpoint, make(chan struct{}, 1))
+	stored, _ := c.probes.dialing.LoadOrStore(endpoint, make(chan struct{}, 1))
 	busy := stored.(chan struct{})
 	select {
 	case busy <- struct{}{}:
@@ -129,7 +139,7 @@ func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, 
 	if !missing {
 		witnesses <- member
 	} else if confirmMissing(ctx, member, lease, witnesses) {
-		c.observeTwin()
+		c.OnDataLost(c.cluster.observeSharedID())
 	}
 }
 
@@ -176,8 +186,8 @@ func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) 
 // That costs an etcd client without ShareAuthToken a login. While the client waits for one of two
 // clusters to disappear, it mostly skips the watch and assumes that both are still there.
 func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *pb.ResponseHeader {
-	if c.LogsInPerStream() && c.isMixed() && c.tokens.own.since(time.Now().Add(-probeLoginInterval)) {
-		c.restartCountdown()
+	if c.LogsInPerStream() && c.cluster.err() != nil && c.tokens.own.since(time.Now().Add(-probeLoginInterval)) {
+		c.cluster.restartCountdown()
 		return nil
 	}
 	stream, err := pb.NewWatchClient(member).Watch(ctx) // closing member ends it
