@@ -29,27 +29,27 @@ import (
 //   - refused: etcd's client requests another one
 //
 // The file own.go is for an etcd client without ShareAuthToken.
-type tokens struct {
+type authTokens struct {
 	conn *Conn
 
 	intercepted atomic.Bool // the etcd client has ShareAuthToken
-	shared      login[*pb.AuthenticateResponse]
+	shared      sharedLogin[*pb.AuthenticateResponse]
 
 	// used is the token of etcd's client. It is nil if that may have none: version 3.5 forgets a
 	// refused token, and gets the next one only if its request is not given up.
-	used atomic.Pointer[token]
+	used atomic.Pointer[authToken]
 
-	own ownLogins // of an etcd client without ShareAuthToken
+	perStream streamLogins // of an etcd client without ShareAuthToken
 
 	checking atomic.Bool // check runs
 }
 
-type token = result[*pb.AuthenticateResponse]
+type authToken = loginResult[*pb.AuthenticateResponse]
 
 // ShareAuthToken is an interceptor that must come after the interceptor of etcd's client. It changes
 // only requests of a Conn.
 func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	t, _ := ctx.Value(tokensKey{}).(*tokens)
+	t, _ := ctx.Value(authTokensKey{}).(*authTokens)
 	if t == nil {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
@@ -66,12 +66,12 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 	if ctx.Value(denialKey{}) != nil && errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) {
 		return err
 	}
-	err = t.explain(used, err)
+	err = t.handleError(used, err)
 	if AuthTokenRejected(rpctypes.Error(err)) && used != nil && used == t.shared.known() {
 		// Etcd's client now repeats the request with the same token. Each pause doubles the age of the
 		// token, so only a few requests follow before the client gets another one.
-		age := time.Since(used.got)
-		syncutil.Sleep(ctx, min(age, youth-age))
+		age := time.Since(used.receivedAt)
+		syncutil.Sleep(ctx, min(age, authTokenGrace-age))
 	}
 	return err
 }
@@ -79,8 +79,8 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 // share answers a request for a token. The answer has no token if etcd refuses the request because
 // of the last token, as version 3.4.13 does. Etcd's client then forgets that token, and requests
 // another one later.
-func (t *tokens) share(ctx context.Context, out *pb.AuthenticateResponse, request func(context.Context) (*pb.AuthenticateResponse, error)) error {
-	token, err := t.shared.get(ctx, request)
+func (t *authTokens) share(ctx context.Context, out *pb.AuthenticateResponse, request func(context.Context) (*pb.AuthenticateResponse, error)) error {
+	login, err := t.shared.get(ctx, request)
 	if err != nil {
 		t.used.Store(nil)
 		if AuthTokenRejected(rpctypes.Error(err)) {
@@ -88,23 +88,23 @@ func (t *tokens) share(ctx context.Context, out *pb.AuthenticateResponse, reques
 		}
 		return err
 	}
-	out.Header, out.Token = token.value.Header, token.value.Token
-	t.used.Store(token)
+	out.Header, out.Token = login.value.Header, login.value.Token
+	t.used.Store(login)
 	return nil
 }
 
 // errNoToken makes etcd's client request a token. Etcd returns this error for a request without a
 // token, unless the client has a certificate. Then etcd takes the user from that, and denies what
 // this user may not do.
-var errNoToken = rpctypes.ErrGRPCUserEmpty
+var errNoAuthToken = rpctypes.ErrGRPCUserEmpty
 
 // explain returns the error of a request that was sent when etcd's client had the token used.
-func (t *tokens) explain(used *token, err error) error {
-	switch refusal := rpctypes.Error(err); {
-	case AuthTokenRejected(refusal):
-		t.refused(used)
-	case t.conn.Etcd.Username != "" && errors.Is(refusal, rpctypes.ErrPermissionDenied) && (used == nil || used != t.used.Load()):
-		err = errNoToken
+func (t *authTokens) handleError(used *authToken, err error) error {
+	switch etcdErr := rpctypes.Error(err); {
+	case AuthTokenRejected(etcdErr):
+		t.rejected(used)
+	case t.conn.Etcd.Username != "" && errors.Is(etcdErr, rpctypes.ErrPermissionDenied) && (used == nil || used != t.used.Load()):
+		err = errNoAuthToken
 	default:
 		return err
 	}
@@ -114,20 +114,20 @@ func (t *tokens) explain(used *token, err error) error {
 
 // youth is how long a token stays after it was refused. A member that is a little behind does not
 // know a new token yet. Etcd's client then sends the request to the next member.
-const youth = time.Second
+const authTokenGrace = time.Second
 
 // refused records that a member has rejected a token. While the endpoints belong to two clusters,
 // one of them rejects every token, so logging in again would not help.
-func (t *tokens) refused(used *token) {
-	if used != nil && time.Since(used.got) >= youth && t.conn.cluster.err() == nil {
+func (t *authTokens) rejected(used *authToken) {
+	if used != nil && time.Since(used.receivedAt) >= authTokenGrace && t.conn.cluster.err() == nil {
 		t.shared.forget(used)
 	}
 }
 
 // gotSince reports whether the client has got a token since then.
-func (t *tokens) gotSince(start time.Time) bool {
-	token := t.shared.known()
-	return token != nil && token.got.After(start) || t.own.since(start)
+func (t *authTokens) loggedInSince(start time.Time) bool {
+	login := t.shared.known()
+	return login != nil && login.receivedAt.After(start) || t.perStream.loggedInSince(start)
 }
 
 // AuthTokenRejected reports whether etcd has refused a request because of its token, and may accept it
@@ -141,20 +141,20 @@ func (c *Conn) HasCredentials() bool {
 	return c.Etcd.Username != "" || slices.ContainsFunc(c.Etcd.Endpoints(), func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") })
 }
 
-type tokensKey struct{}
+type authTokensKey struct{}
 
 // mark marks the requests of a Conn for ShareAuthToken.
-func (t *tokens) mark(ctx context.Context) context.Context {
-	return context.WithValue(ctx, tokensKey{}, t)
+func (t *authTokens) mark(ctx context.Context) context.Context {
+	return context.WithValue(ctx, authTokensKey{}, t)
 }
 
 // unmark hides a request from ShareAuthToken.
 func unmark(ctx context.Context) context.Context {
-	return context.WithValue(ctx, tokensKey{}, (*tokens)(nil))
+	return context.WithValue(ctx, authTokensKey{}, (*authTokens)(nil))
 }
 
 // IsMarked reports whether this package already retries a request.
-func IsMarked(ctx context.Context) bool { return ctx.Value(tokensKey{}) != nil }
+func IsMarked(ctx context.Context) bool { return ctx.Value(authTokensKey{}) != nil }
 
 type denialKey struct{}
 

@@ -17,37 +17,37 @@ import (
 // A login shares the result of a request that costs etcd a login, about 80 ms of processor time.
 // Etcd spends that time even if the client gives the request up. So one request is under way at a
 // time, it goes on if its callers give up, and later callers get its result.
-type login[T any] struct {
+type sharedLogin[T any] struct {
 	conn *Conn
 
-	mu    sync.Mutex    // guards all below
-	last  *result[T]    // nil if the next caller needs another one
-	pause time.Duration // after the last request if that failed; otherwise 0
+	mu      sync.Mutex      // guards all below
+	last    *loginResult[T] // nil if the next caller needs another one
+	backoff time.Duration   // after the last request if that failed; otherwise 0
 }
 
-type result[T any] struct {
-	done  chan struct{} // closed when all below is valid
-	value T
-	err   error
-	got   time.Time // when the answer came
-	retry time.Time // when the client may send another request after err
+type loginResult[T any] struct {
+	done       chan struct{} // closed when all below is valid
+	value      T
+	err        error
+	receivedAt time.Time // when the answer came
+	retryAt    time.Time // when the client may send another request after err
 }
 
 const (
-	loginInterval = 3 * time.Second // the longest time until other members get the request too
-	loginTimeout  = maxDelay        // until the only member gets it again, which costs it as much as the first time
-	loginRound    = 5 * time.Minute // until the client abandons all pending attempts and starts over
-	maxLoginPause = 8 * time.Second // after a failed request; a wrong password costs etcd as much time as the right one
+	loginInterval   = 3 * time.Second // the longest time until other members get the request too
+	loginTimeout    = maxDelay        // until the only member gets it again, which costs it as much as the first time
+	loginRound      = 5 * time.Minute // until the client abandons all pending attempts and starts over
+	maxLoginBackoff = 8 * time.Second // after a failed request; a wrong password costs etcd as much time as the right one
 )
 
 // get returns the last result, or the error of the last request. If there is neither, get sends a
 // request, or waits for the one that is under way.
-func (l *login[T]) get(ctx context.Context, send func(context.Context) (T, error)) (*result[T], error) {
+func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T, error)) (*loginResult[T], error) {
 	life := l.conn.life
 	l.mu.Lock()
 	last := l.last
-	if last == nil || syncutil.Closed(last.done) && last.err != nil && !time.Now().Before(last.retry) {
-		last = &result[T]{done: make(chan struct{})}
+	if last == nil || syncutil.Closed(last.done) && last.err != nil && !time.Now().Before(last.retryAt) {
+		last = &loginResult[T]{done: make(chan struct{})}
 		l.last = last
 		l.conn.tasks.Go(func() {
 			// The values of ctx stay, because interceptors may use them.
@@ -67,26 +67,26 @@ func (l *login[T]) get(ctx context.Context, send func(context.Context) (T, error
 	}
 }
 
-func (l *login[T]) run(ctx context.Context, last *result[T], send func(context.Context) (T, error)) {
+func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send func(context.Context) (T, error)) {
 	// A lease has to survive a login that goes to an unresponsive member.
 	hedge := cmp.Or(l.conn.TTL/4, loginInterval)
 	r := Result[T]{Err: ErrNoAnswer}
 	for errors.Is(r.Err, ErrNoAnswer) && ctx.Err() == nil { // an error would fail requests that have time left
 		r = do(l.conn.loginLimit(ctx, time.Now().Add(loginRound), hedge), l.conn, send)
 	}
-	last.value, last.err, last.got = r.Value, r.Err, time.Now()
+	last.value, last.err, last.receivedAt = r.Value, r.Err, time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	err := rpctypes.Error(r.Err)
-	if l.pause = min(max(MaxBackoff, 2*l.pause), maxLoginPause); err == nil || AuthTokenRejected(err) || errors.Is(err, rpctypes.ErrAuthNotEnabled) {
-		l.pause = 0 // an operator may turn authentication on at any moment
+	if l.backoff = min(max(MaxBackoff, 2*l.backoff), maxLoginBackoff); err == nil || AuthTokenRejected(err) || errors.Is(err, rpctypes.ErrAuthNotEnabled) {
+		l.backoff = 0 // an operator may turn authentication on at any moment
 	}
-	last.retry = time.Now().Add(l.pause)
+	last.retryAt = time.Now().Add(l.backoff)
 	close(last.done)
 }
 
 // known returns the last result unless it is an error, or not there yet.
-func (l *login[T]) known() *result[T] {
+func (l *sharedLogin[T]) known() *loginResult[T] {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.last != nil && syncutil.Closed(l.last.done) && l.last.err == nil {
@@ -97,7 +97,7 @@ func (l *login[T]) known() *result[T] {
 
 // forget makes the next call of get send a request, unless another one has been sent since r. It
 // reports whether r was the last result.
-func (l *login[T]) forget(r *result[T]) bool {
+func (l *sharedLogin[T]) forget(r *loginResult[T]) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if r == nil || l.last != r {

@@ -15,17 +15,17 @@ import (
 
 func TestShareAuthToken_OneRequestForAll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		impatient, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 		defer cancel()
-		_, err := s.token(impatient)
+		_, err := s.logIn(impatient)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() {
-				token, err := s.token(t.Context())
-				if err != nil || token != "token 1" {
-					t.Error(token, err)
+				authToken, err := s.logIn(t.Context())
+				if err != nil || authToken != "token 1" {
+					t.Error(authToken, err)
 				}
 			})
 		}
@@ -36,13 +36,13 @@ func TestShareAuthToken_OneRequestForAll(t *testing.T) {
 
 // The member that got the request for a token is silent. gRPC chooses it again for one of the two
 // requests that follow, and the other one is answered.
-func TestShareAuthToken_SilentMember(t *testing.T) {
+func TestShareAuthToken_UnresponsiveMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		s.conn.Members = func() int { return 3 }
-		s.silent = 2
+		s.ignoreFirst = 2
 		began := time.Now()
-		_, err := s.token(t.Context())
+		_, err := s.logIn(t.Context())
 		require.NoError(t, err)
 		require.Equal(t, loginInterval+time.Second, time.Since(began))
 	})
@@ -56,10 +56,10 @@ func TestShareAuthToken_Backoff(t *testing.T) {
 		15 * time.Second: {0, 3, 3, 15, 63, 123, 183, 243, 243, 300, 303, 303},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			s := newTokenServer(t)
-			s.conn.TTL, s.conn.Members, s.silent = ttl, func() int { return 3 }, 1000
+			s := newLoginServer(t)
+			s.conn.TTL, s.conn.Members, s.ignoreFirst = ttl, func() int { return 3 }, 1000
 			defer s.conn.Close()
-			go s.token(t.Context())
+			go s.logIn(t.Context())
 			began := time.Now()
 			for i, seconds := range want {
 				if i+1 < len(want) && want[i+1] == seconds {
@@ -99,32 +99,32 @@ func TestShareAuthToken_SlowWrites(t *testing.T) {
 // A second request would only cost the member more time.
 func TestShareAuthToken_OneSlowMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		s.conn.Members = func() int { return 1 }
-		s.silent = 1
+		s.ignoreFirst = 1
 		ctx, cancel := context.WithTimeout(t.Context(), loginTimeout-1)
 		defer cancel()
-		_, err := s.token(ctx)
+		_, err := s.logIn(ctx)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.EqualValues(t, 1, s.requests.Load())
-		_, err = s.token(t.Context())
+		_, err = s.logIn(t.Context())
 		require.NoError(t, err)
 		require.EqualValues(t, 2, s.requests.Load())
 	})
 }
 
-func TestShareAuthToken_GrowingPausesIfThePasswordIsWrong(t *testing.T) {
+func TestShareAuthToken_BacksOffIfThePasswordIsWrong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		s.err = rpctypes.ErrGRPCAuthFailed
 		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
-			_, err := s.token(t.Context())
+			_, err := s.logIn(t.Context())
 			require.ErrorIs(t, rpctypes.Error(err), rpctypes.ErrAuthFailed)
 		}
 		require.Less(t, s.requests.Load(), int64(12))
 		s.err = nil
-		time.Sleep(maxLoginPause)
-		_, err := s.token(t.Context())
+		time.Sleep(maxLoginBackoff)
+		_, err := s.logIn(t.Context())
 		require.NoError(t, err)
 	})
 }
@@ -133,14 +133,14 @@ func TestShareAuthToken_GrowingPausesIfThePasswordIsWrong(t *testing.T) {
 // the first token after an operator has turned authentication on.
 func TestShareAuthToken_AuthenticationIsTurnedOn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		s.err = rpctypes.ErrGRPCAuthNotEnabled
 		for range 5 {
-			_, err := s.token(t.Context())
+			_, err := s.logIn(t.Context())
 			require.ErrorIs(t, err, rpctypes.ErrGRPCAuthNotEnabled)
 		}
 		s.err = nil
-		_, err := s.token(t.Context())
+		_, err := s.logIn(t.Context())
 		require.NoError(t, err)
 	})
 }

@@ -15,16 +15,16 @@ import (
 
 // Etcd has refused the token of an etcd client without ShareAuthToken, and is silent. Each request
 // waits for the login until its own limit.
-func TestLogin_SilentEtcd(t *testing.T) {
+func TestLogin_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
 		conn := newUserConn(t, network)
 		cluster.Leader().Pause()
 		defer cluster.Leader().Resume(0)
-		conn.tokens.own.refused(conn, time.Now())
+		conn.authTokens.perStream.rejected(conn, time.Now())
 		for range 100 {
 			start := time.Now()
-			r := Do(within(7*time.Second), conn, func(context.Context) (int, error) { t.Error("sent without a token"); return 0, nil })
+			r := Do(within(7*time.Second), conn, func(context.Context) (int, error) { t.Error("sent without an auth token"); return 0, nil })
 			require.ErrorIs(t, r.Err, ErrNoAnswer)
 			require.Equal(t, 7*time.Second, time.Since(start))
 		}
@@ -39,7 +39,7 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 		conn := newUserConn(t, network)
 		require.NoError(t, conn.read(time.Second))
 		for range 3 {
-			time.Sleep(youth)
+			time.Sleep(authTokenGrace)
 			before := network.Logins()
 			cluster.ExpireTokens()
 			var all sync.WaitGroup
@@ -58,7 +58,7 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 
 // Etcd has refused the token of an etcd client without ShareAuthToken. It is busy with logins, so the
 // next one takes five seconds. Each attempt of the request requests a token of its own.
-func TestLogin_SlowAfterARefusal(t *testing.T) {
+func TestLogin_SlowAfterARejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = 5 * time.Second
@@ -78,7 +78,7 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 		network.TokenTime = 2 * time.Second
 		conn := newUserConn(t, network)
 		require.NoError(t, conn.read(time.Minute))
-		time.Sleep(youth)
+		time.Sleep(authTokenGrace)
 		before := network.Logins()
 		cluster.ExpireTokens()
 		r := Do(within(time.Minute), conn, func(ctx context.Context) (*pb.AuthUserListResponse, error) {
@@ -99,7 +99,7 @@ func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 				network.TokenTime = 2 * time.Second
 				conn := newUserConn(t, network, interceptors...)
 				require.NoError(t, conn.read(time.Minute))
-				time.Sleep(youth)
+				time.Sleep(authTokenGrace)
 				cluster.ExpireTokens()
 				var all sync.WaitGroup
 				for range 20 {

@@ -37,7 +37,7 @@ const (
 
 // suspect starts a check of the login token if etcd has not answered for a while. The client calls
 // it when a request stays unanswered.
-func (t *tokens) suspect() {
+func (t *authTokens) suspect() {
 	if t.conn.Etcd.Username != "" && t.conn.SinceResponse() >= suspectAfter && t.checking.CompareAndSwap(false, true) {
 		t.conn.tasks.Go(t.check)
 	}
@@ -45,7 +45,7 @@ func (t *tokens) suspect() {
 
 // check replaces the login token if it is dead, at most once in a TTL. It waits for a random moment
 // first, because all clients of a cluster suspect their tokens at the same time.
-func (t *tokens) check() {
+func (t *authTokens) check() {
 	defer t.checking.Store(false)
 	ttl := cmp.Or(t.conn.TTL, maxCheckDelay)
 	syncutil.Sleep(t.conn.life, rand.N(min(ttl, maxCheckDelay)))
@@ -59,23 +59,23 @@ func (t *tokens) check() {
 // token is a read that a member answers alone. The request without one is a login without a name.
 // Etcd refuses that after a read from a quorum, and checks no password. So an overloaded etcd does
 // not answer the second request faster than the first.
-func (t *tokens) isDead() bool {
-	withToken := func(ctx context.Context) (any, error) { return t.conn.KV.Txn(ctx, &pb.TxnRequest{}) }
-	withoutToken := func(ctx context.Context) (any, error) {
-		return nil, requestWithoutToken(ctx, t.conn.Etcd.ActiveConnection())
+func (t *authTokens) isDead() bool {
+	withAuthToken := func(ctx context.Context) (any, error) { return t.conn.KV.Txn(ctx, &pb.TxnRequest{}) }
+	withoutAuthToken := func(ctx context.Context) (any, error) {
+		return nil, anonymousLogin(ctx, t.conn.Etcd.ActiveConnection())
 	}
-	return !t.answers(withToken) && t.answers(withoutToken) && !t.answers(withToken)
+	return !t.responds(withAuthToken) && t.responds(withoutAuthToken) && !t.responds(withAuthToken)
 }
 
 // answers reports whether etcd answers a request, or refuses it.
-func (t *tokens) answers(send func(context.Context) (any, error)) bool {
+func (t *authTokens) responds(send func(context.Context) (any, error)) bool {
 	r := do(Limit{Ctx: t.conn.life, Deadline: time.Now().Add(comparisonTime)}, t.conn, send)
 	return !errors.Is(r.Err, ErrNoAnswer)
 }
 
 // replace makes the etcd client log in again. The etcd client does so before it opens a stream, and
 // then uses the new token for all requests, including those of the program.
-func (t *tokens) replace() {
+func (t *authTokens) replace() {
 	t.shared.forget(t.shared.known())
 	ctx, cancel := context.WithTimeout(t.conn.life, loginTimeout)
 	defer cancel()
@@ -88,7 +88,7 @@ func (t *tokens) replace() {
 }
 
 // requestWithoutToken sends a login without a name, which etcd refuses after a read from a quorum.
-func requestWithoutToken(ctx context.Context, member *grpc.ClientConn) error {
+func anonymousLogin(ctx context.Context, member *grpc.ClientConn) error {
 	ctx = unmark(ctx) // ShareAuthToken must not share the answer
 	_, err := pb.NewAuthClient(member).Authenticate(ctx, &pb.AuthenticateRequest{})
 	return err

@@ -24,7 +24,7 @@ func awaitLogins(network *simnet.Network, number int) time.Time {
 // A cluster that was restored from a backup does not answer requests with a login token from
 // before. The client logs in once, and the program's own requests on the same etcd client succeed,
 // too. After another restore, the client waits for a TTL before it logs in again.
-func TestDeadToken_AfterARestore(t *testing.T) {
+func TestDeadAuthToken_AfterARestore(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -36,7 +36,7 @@ func TestDeadToken_AfterARestore(t *testing.T) {
 				for range 10 {
 					logins := network.Logins()
 					cluster.Restore(backup)
-					conn.Failed(errLags) // the connections have ended
+					conn.Failed(errStaleRead) // the connections have ended
 					require.ErrorIs(t, conn.read(time.Second), ErrNoAnswer)
 					reading := make(chan bool)
 					go func() {
@@ -59,7 +59,7 @@ func TestDeadToken_AfterARestore(t *testing.T) {
 
 // Without ShareAuthToken, all requests wait for a login after an error, and the login waits with the
 // dead token. The client logs in again when it has replaced that token.
-func TestDeadToken_LoginWaits(t *testing.T) {
+func TestDeadAuthToken_SingleMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
 		backup := cluster.Snapshot()
@@ -67,7 +67,7 @@ func TestDeadToken_LoginWaits(t *testing.T) {
 		conn.Members = func() int { return 1 }
 		require.NoError(t, conn.read(time.Second))
 		cluster.Restore(backup)
-		conn.Failed(errLags) // the connections have ended
+		conn.Failed(errStaleRead) // the connections have ended
 		restored := time.Now()
 		for conn.read(5*time.Second) != nil {
 		}
@@ -77,7 +77,7 @@ func TestDeadToken_LoginWaits(t *testing.T) {
 
 // Logins cost etcd much time, so the clients of a restored cluster do not log in at the same
 // moment.
-func TestDeadToken_ClientsLogInOneAfterTheOther(t *testing.T) {
+func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		backup := cluster.Snapshot()
@@ -99,7 +99,7 @@ func TestDeadToken_ClientsLogInOneAfterTheOther(t *testing.T) {
 }
 
 // If no request is answered, the login token may be good.
-func TestDeadToken_NoLoginWhileEtcdIsSilent(t *testing.T) {
+func TestDeadAuthToken_NoLoginWhileEtcdIsUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
 		conn := newUserConn(t, network, ShareAuthToken)

@@ -22,71 +22,71 @@ import (
 
 // tokenServer answers each request for a token after a second, with another token each time. It
 // accepts only the last one.
-type tokenServer struct {
-	conn     *Conn
-	silent   int // the number of first requests that get no answer
-	requests atomic.Int64
-	err      error // returned instead of a token
+type loginServer struct {
+	conn        *Conn
+	ignoreFirst int // the number of first requests that get no answer
+	requests    atomic.Int64
+	err         error // returned instead of a token
 }
 
-func newTokenServer(t *testing.T) *tokenServer {
-	return &tokenServer{conn: NewConn(clientv3.NewCtxClient(t.Context()))}
+func newLoginServer(t *testing.T) *loginServer {
+	return &loginServer{conn: NewConn(clientv3.NewCtxClient(t.Context()))}
 }
 
 // token requests a token as etcd's client does within a request of the Conn.
-func (s *tokenServer) token(ctx context.Context) (string, error) {
+func (s *loginServer) logIn(ctx context.Context) (string, error) {
 	resp := &pb.AuthenticateResponse{}
 	inner := func(ctx context.Context, _ string, _, reply any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
 		n := int(s.requests.Add(1))
-		token := fmt.Sprint("token ", n)
-		if n <= s.silent {
+		authToken := fmt.Sprint("token ", n)
+		if n <= s.ignoreFirst {
 			<-ctx.Done()
 			return ctx.Err()
 		}
 		time.Sleep(time.Second)
-		reply.(*pb.AuthenticateResponse).Token = token
+		reply.(*pb.AuthenticateResponse).Token = authToken
 		return s.err
 	}
 	twice := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
 		return ShareAuthToken(ctx, method, req, reply, cc, inner, opts...) // a program may add the options of locker.Config to those of NewFromConfig
 	}
-	err := ShareAuthToken(s.conn.tokens.mark(ctx), "Authenticate", &pb.AuthenticateRequest{}, resp, nil, twice)
+	err := ShareAuthToken(s.conn.authTokens.mark(ctx), "Authenticate", &pb.AuthenticateRequest{}, resp, nil, twice)
 	return resp.Token, err
 }
 
 // refuse is a request whose token etcd refuses.
-func (s *tokenServer) refuse(ctx context.Context) { s.refuseAfter(ctx, 0) }
+func (s *loginServer) reject(ctx context.Context) { s.rejectAfter(ctx, 0) }
 
-func (s *tokenServer) refuseAfter(ctx context.Context, d time.Duration) {
-	ShareAuthToken(s.conn.tokens.mark(ctx), "Range", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
+func (s *loginServer) rejectAfter(ctx context.Context, d time.Duration) {
+	ShareAuthToken(s.conn.authTokens.mark(ctx), "Range", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		time.Sleep(d)
 		return rpctypes.ErrGRPCInvalidAuthToken
 	})
 }
 
 // deny is a request whose user has no right. meanwhile is called before etcd answers.
-func (s *tokenServer) deny(ctx context.Context, meanwhile func()) error {
-	return rpctypes.Error(ShareAuthToken(s.conn.tokens.mark(ctx), "Txn", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
+func (s *loginServer) deny(ctx context.Context, meanwhile func()) error {
+	return rpctypes.Error(ShareAuthToken(s.conn.authTokens.mark(ctx), "Txn", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		meanwhile()
 		return rpctypes.ErrGRPCPermissionDenied
 	}))
 }
 
-func TestShareAuthToken_AnotherTokenAfterARefusal(t *testing.T) {
+func TestShareAuthToken_ReplacedAfterARejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		for _, want := range []string{"token 1", "token 2", "token 3"} {
 			for range 2 {
-				token, err := s.token(t.Context())
+				authToken, err := s.logIn(t.Context())
 				require.NoError(t, err)
-				require.Equal(t, want, token)
+				require.Equal(t, want, authToken)
 			}
-			s.refuse(t.Context()) // by a member that does not know the new token yet
-			token, err := s.token(t.Context())
+			s.reject(t.Context()) // by a member that does not know the new token yet
+			authToken, err := s.logIn(t.Context())
 			require.NoError(t, err)
-			require.Equal(t, want, token)
-			time.Sleep(youth)
-			s.refuse(t.Context())
+			require.Equal(t, want, authToken)
+			time.Sleep(authTokenGrace)
+			s.reject(t.Context())
 		}
 	})
 }
@@ -95,23 +95,23 @@ func TestShareAuthToken_AnotherTokenAfterARefusal(t *testing.T) {
 // without a token makes etcd's client request one.
 func TestShareAuthToken_UserOfTheCertificate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		require.ErrorIs(t, s.deny(t.Context(), func() {}), rpctypes.ErrPermissionDenied, "the client has no password")
 		s.conn.Etcd.Username = "user"
 		for range 2 {
 			require.ErrorIs(t, s.deny(t.Context(), func() {}), rpctypes.ErrUserEmpty)
-			_, err := s.token(t.Context())
+			_, err := s.logIn(t.Context())
 			require.NoError(t, err)
-			require.ErrorIs(t, s.deny(t.Context(), func() {}), rpctypes.ErrPermissionDenied, "the user with the password has no right")
-			time.Sleep(youth)
-			require.ErrorIs(t, s.deny(t.Context(), func() { s.refuse(t.Context()) }), rpctypes.ErrUserEmpty, "etcd's client may have had no token")
+			require.ErrorIs(t, s.deny(t.Context(), func() {}), rpctypes.ErrPermissionDenied, "the user with the password lacks permission")
+			time.Sleep(authTokenGrace)
+			require.ErrorIs(t, s.deny(t.Context(), func() { s.reject(t.Context()) }), rpctypes.ErrUserEmpty, "clientv3 may have sent the request without an auth token")
 		}
 	})
 }
 
 // Etcd restarts just after a login, and all members refuse the new token. The client sends a
 // request only a few times before it logs in again.
-func TestShareAuthToken_YoungTokenIsRefused(t *testing.T) {
+func TestShareAuthToken_RejectedDuringGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		var requests atomic.Int64
@@ -129,44 +129,44 @@ func TestShareAuthToken_YoungTokenIsRefused(t *testing.T) {
 		before, began := network.Logins(), time.Now()
 		require.NoError(t, conn.read(time.Minute))
 		require.Equal(t, 1, network.Logins()-before)
-		require.Less(t, time.Since(began), youth+200*ms)
-		require.Less(t, requests.Load(), int64(60), "without the pauses, there are over 200")
+		require.Less(t, time.Since(began), authTokenGrace+200*ms)
+		require.Less(t, requests.Load(), int64(60), "without the backoff, there are over 200")
 	})
 }
 
 // Etcd 3.4.13 refuses even a login because of the last token. The answer without a token makes
 // etcd's client forget that one, and the next login succeeds.
-func TestShareAuthToken_RefusedLogin(t *testing.T) {
+func TestShareAuthToken_RejectedLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
+		s := newLoginServer(t)
 		s.err = rpctypes.ErrGRPCInvalidAuthToken
-		token, err := s.token(t.Context())
+		authToken, err := s.logIn(t.Context())
 		require.NoError(t, err)
-		require.Empty(t, token)
+		require.Empty(t, authToken)
 		s.err = nil
-		token, err = s.token(t.Context())
+		authToken, err = s.logIn(t.Context())
 		require.NoError(t, err)
-		require.Equal(t, "token 2", token)
+		require.Equal(t, "token 2", authToken)
 	})
 }
 
 // A request is refused late. Its token was replaced meanwhile, and the new one stays.
-func TestShareAuthToken_LateRefusal(t *testing.T) {
+func TestShareAuthToken_LateRejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newTokenServer(t)
-		_, err := s.token(t.Context())
+		s := newLoginServer(t)
+		_, err := s.logIn(t.Context())
 		require.NoError(t, err)
-		time.Sleep(youth)
+		time.Sleep(authTokenGrace)
 		var late sync.WaitGroup
-		late.Go(func() { s.refuseAfter(t.Context(), time.Minute) })
+		late.Go(func() { s.rejectAfter(t.Context(), time.Minute) })
 		synctest.Wait()
-		s.refuse(t.Context())
-		_, err = s.token(t.Context())
+		s.reject(t.Context())
+		_, err = s.logIn(t.Context())
 		require.NoError(t, err)
 		late.Wait()
-		token, err := s.token(t.Context())
+		authToken, err := s.logIn(t.Context())
 		require.NoError(t, err)
-		require.Equal(t, "token 2", token)
+		require.Equal(t, "token 2", authToken)
 	})
 }
 
@@ -194,12 +194,12 @@ func TestCertificateOfAnotherUser(t *testing.T) {
 	require.NoError(t, err)
 	defer cluster.Leader().Serve(listener)()
 	var slow atomic.Bool // whether logins wait
-	arrived, proceed, answered := make(chan struct{}, 1), make(chan struct{}), make(chan struct{}, 1)
+	arrived, proceed, responded := make(chan struct{}, 1), make(chan struct{}), make(chan struct{}, 1)
 	server := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 		if _, ok := reply.(*pb.AuthenticateResponse); ok && slow.Swap(false) {
 			arrived <- struct{}{}
 			<-proceed
-			defer func() { answered <- struct{}{} }()
+			defer func() { responded <- struct{}{} }()
 		}
 		err := invoke(ctx, method, req, reply, cc, opts...)
 		if errors.Is(rpctypes.Error(err), rpctypes.ErrUserEmpty) { // etcd takes the user from the certificate
@@ -231,6 +231,6 @@ func TestCertificateOfAnotherUser(t *testing.T) {
 	}()
 	require.ErrorIs(t, write(ctx), context.Canceled)
 	close(proceed)
-	<-answered
+	<-responded
 	require.NoError(t, write(t.Context()))
 }

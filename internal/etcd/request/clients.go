@@ -22,7 +22,7 @@ type kvClient struct {
 	conn *Conn
 }
 
-var errLags = errors.New("etcd member returned stale data")
+var errStaleRead = errors.New("etcd member returned stale data")
 
 // Txn returns the first error that leaves the outcome unknown, even if a later attempt succeeds.
 // The interceptor of clientv3 resends a transaction that a proxy has cancelled, although etcd may
@@ -30,15 +30,15 @@ var errLags = errors.New("etcd member returned stale data")
 // answer.
 func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOption) (*pb.TxnResponse, error) {
 	var unknown error
-	refused := false // a member has refused the token, and etcd's client has got another one
+	rejected := false // a member has refused the token, and etcd's client has got another one
 	attempted := grpc.OnFinish(func(err error) {
 		if err = Error(err); unknown == nil && err != nil && !Classify(err).NotApplied {
 			unknown = err
 		}
-		if refused && (err == nil || AuthTokenRejected(err)) {
+		if rejected && (err == nil || AuthTokenRejected(err)) {
 			k.conn.recheck()
 		}
-		refused = AuthTokenRejected(err)
+		rejected = AuthTokenRejected(err)
 	})
 	var throughRaft, needsQuorum bool // etcd sends everything but plain reads through Raft
 	for _, op := range slices.Concat(t.Success, t.Failure) {
@@ -61,7 +61,7 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 		// A leader that was paused may return old data. Only an answer through Raft shows whether
 		// the cluster was rolled back.
 		k.Txn(ctx, emptyTxn)
-		return nil, errLags
+		return nil, errStaleRead
 	}
 	sent.Committed(resp.Header.GetRevision())
 	return resp, nil
@@ -98,12 +98,12 @@ func (a authClient) UserList(ctx context.Context, r *pb.AuthUserListRequest, opt
 // KeepAliveOnce sends a single keepalive, without retries. On the wire, a unary call is a stream
 // with one message in each direction, but clientv3 doesn't log in before it sends one.
 func (c *Conn) KeepAliveOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (*pb.LeaseKeepAliveResponse, error) {
-	if err := c.tokens.own.await(ctx, c); err != nil {
+	if err := c.authTokens.perStream.await(ctx, c); err != nil {
 		return nil, err
 	}
 	invoke := func(ctx context.Context, r *pb.LeaseKeepAliveRequest, opts ...grpc.CallOption) (*pb.LeaseKeepAliveResponse, error) {
 		resp := &pb.LeaseKeepAliveResponse{}
 		return resp, c.Etcd.ActiveConnection().Invoke(ctx, "/etcdserverpb.Lease/LeaseKeepAlive", r, resp, opts...)
 	}
-	return call(c.tokens.mark(clientv3.WithRequireLeader(ctx)), c, invoke, r)
+	return call(c.authTokens.mark(clientv3.WithRequireLeader(ctx)), c, invoke, r)
 }

@@ -16,13 +16,13 @@ import (
 )
 
 // cancellingProxy answers the first transaction with an error, although etcd has applied it.
-type cancellingProxy struct {
+type cancelingProxy struct {
 	pb.UnimplementedKVServer
 	code codes.Code
 	txns atomic.Int64
 }
 
-func (p *cancellingProxy) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
+func (p *cancelingProxy) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
 	if p.txns.Add(1) == 1 && p.code != codes.OK {
 		return nil, status.Error(p.code, "upstream")
 	}
@@ -34,7 +34,7 @@ func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
 	for code, pending := range map[codes.Code]bool{codes.Canceled: true, codes.DeadlineExceeded: true, codes.Unavailable: true, codes.OK: false} {
 		t.Run(code.String(), func(t *testing.T) {
 			server := grpc.NewServer()
-			pb.RegisterKVServer(server, &cancellingProxy{code: code})
+			pb.RegisterKVServer(server, &cancelingProxy{code: code})
 			listener, err := net.Listen("tcp", "127.0.0.1:0")
 			require.NoError(t, err)
 			go server.Serve(listener)

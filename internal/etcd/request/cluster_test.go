@@ -15,7 +15,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-func TestObserve_ASecondClusterEndsAllRequests(t *testing.T) {
+func TestObserve_SecondClusterFailsAllRequests(t *testing.T) {
 	conn := newConn(t)
 	require.NoError(t, conn.Observe(&pb.ResponseHeader{ClusterId: 0xa, RaftTerm: 5}))
 	require.NoError(t, conn.Usable())
@@ -163,17 +163,17 @@ func TestSettle_AfterATTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		conn.TTL = 10 * time.Second
-		answer := func(cluster uint64) { conn.Observe(&pb.ResponseHeader{ClusterId: cluster}) }
-		answer(0xa)
-		answer(0xb)
+		respond := func(cluster uint64) { conn.Observe(&pb.ResponseHeader{ClusterId: cluster}) }
+		respond(0xa)
+		respond(0xb)
 		time.Sleep(time.Second / 2)
-		answer(0xa)
-		answer(0xb)
+		respond(0xa)
+		respond(0xb)
 		for range 10 {
 			require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
 			time.Sleep(time.Second)
 			conn.Settle()
-			answer(0xb)
+			respond(0xb)
 		}
 		require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
 		time.Sleep(time.Second)
@@ -184,7 +184,7 @@ func TestSettle_AfterATTL(t *testing.T) {
 
 // Both clusters answer, but the process stands still for longer than a TTL. It has asked neither of
 // them meanwhile.
-func TestSettle_AfterAStandstill(t *testing.T) {
+func TestSettle_AfterAProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		conn.TTL = 10 * time.Second

@@ -128,7 +128,7 @@ func (c *Conn) ObserveQuorum(sent Moment, h *pb.ResponseHeader) error {
 }
 
 // maxCheck is how long the answer to CheckHistory may take.
-const maxCheck = time.Minute
+const historyCheckTimeout = time.Minute
 
 // CheckHistory must be called with the header of an answer that did not go through Raft. If the
 // member lacks a revision that was known to be committed at m, it may only lag behind. Or the
@@ -140,9 +140,9 @@ func (m Moment) CheckHistory(h *pb.ResponseHeader) {
 	}
 	c.tasks.Go(func() {
 		defer c.history.checking.Store(false)
-		ctx, cancel := context.WithTimeout(c.life, maxCheck)
+		ctx, cancel := context.WithTimeout(c.life, historyCheckTimeout)
 		defer cancel()
-		c.KV.Txn(c.tokens.mark(ctx), emptyTxn)
+		c.KV.Txn(c.authTokens.mark(ctx), emptyTxn)
 	})
 }
 

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-func TestObserve_RejectsAReplacedLeader(t *testing.T) {
+func TestObserve_RejectsADeposedLeader(t *testing.T) {
 	var conn Conn
 	for _, c := range []struct {
 		term uint64
@@ -25,8 +25,8 @@ func TestObserve_RejectsAReplacedLeader(t *testing.T) {
 
 func TestObserveQuorum_LowersTheTermOnlyAfterARestore(t *testing.T) {
 	for _, c := range []struct {
-		name                          string
-		before, current, answer, want uint64
+		name                            string
+		before, current, response, want uint64
 	}{
 		{"new leader", 5, 5, 6, 6},
 		{"restored cluster", 5, 5, 2, 2},
@@ -35,7 +35,7 @@ func TestObserveQuorum_LowersTheTermOnlyAfterARestore(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			conn := Conn{history: history{term: c.current}}
-			require.NoError(t, conn.ObserveQuorum(Moment{conn: &conn, term: c.before}, &pb.ResponseHeader{RaftTerm: c.answer}))
+			require.NoError(t, conn.ObserveQuorum(Moment{conn: &conn, term: c.before}, &pb.ResponseHeader{RaftTerm: c.response}))
 			require.Equal(t, c.want, conn.history.term)
 		})
 	}
@@ -43,36 +43,36 @@ func TestObserveQuorum_LowersTheTermOnlyAfterARestore(t *testing.T) {
 
 // heldAnswers is an etcd that answers each request when the test says so, with a revision from the
 // test.
-type heldAnswers struct {
+type manualEtcd struct {
 	pb.KVClient
 	pb.LeaseClient
 	requests chan chan int64
 }
 
-func (a heldAnswers) header() *pb.ResponseHeader {
+func (a manualEtcd) header() *pb.ResponseHeader {
 	revision := make(chan int64)
 	a.requests <- revision
 	return &pb.ResponseHeader{Revision: <-revision}
 }
 
-func (a heldAnswers) Txn(context.Context, *pb.TxnRequest, ...grpc.CallOption) (*pb.TxnResponse, error) {
+func (a manualEtcd) Txn(context.Context, *pb.TxnRequest, ...grpc.CallOption) (*pb.TxnResponse, error) {
 	return &pb.TxnResponse{Header: a.header()}, nil
 }
 
-func (a heldAnswers) LeaseGrant(context.Context, *pb.LeaseGrantRequest, ...grpc.CallOption) (*pb.LeaseGrantResponse, error) {
+func (a manualEtcd) LeaseGrant(context.Context, *pb.LeaseGrantRequest, ...grpc.CallOption) (*pb.LeaseGrantResponse, error) {
 	return &pb.LeaseGrantResponse{Header: a.header()}, nil
 }
 
 // heldConn is a Conn on heldAnswers. It collects the errors of OnDataLost.
-type heldConn struct {
+type manualConn struct {
 	*Conn
 	t    *testing.T
-	etcd heldAnswers
+	etcd manualEtcd
 	lost []error
 }
 
-func newHeldConn(t *testing.T) *heldConn {
-	c := &heldConn{Conn: newConn(t), t: t, etcd: heldAnswers{requests: make(chan chan int64)}}
+func newManualConn(t *testing.T) *manualConn {
+	c := &manualConn{Conn: newConn(t), t: t, etcd: manualEtcd{requests: make(chan chan int64)}}
 	c.Use(c.etcd, c.etcd, nil)
 	c.OnDataLost = func(err error) { c.lost = append(c.lost, err) }
 	return c
@@ -80,7 +80,7 @@ func newHeldConn(t *testing.T) *heldConn {
 
 // send starts a request. answer answers it with a revision, and so all that follow from it. It
 // returns when the request has ended.
-func (c *heldConn) send(request func()) (answer func(revision int64)) {
+func (c *manualConn) send(request func()) (respond func(revision int64)) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -101,7 +101,7 @@ func (c *heldConn) send(request func()) (answer func(revision int64)) {
 }
 
 // grant requests a lease, which goes through Raft.
-func (c *heldConn) grant() {
+func (c *manualConn) grant() {
 	sent := c.Now()
 	resp, _ := c.Lease.LeaseGrant(c.t.Context(), &pb.LeaseGrantRequest{})
 	c.ObserveQuorum(sent, resp.Header)
@@ -114,17 +114,17 @@ func read(serializable bool) *pb.TxnRequest {
 
 func TestConn_ReportsALowerRevisionOfAQuorum(t *testing.T) {
 	for name, c := range map[string]struct {
-		request func(c *heldConn)
+		request func(c *manualConn)
 		proof   bool
 	}{
-		"read":               {func(c *heldConn) { c.KV.Txn(t.Context(), read(false)) }, true},
-		"serializable read":  {func(c *heldConn) { c.KV.Txn(t.Context(), read(true)) }, false},
-		"empty transaction":  {func(c *heldConn) { c.KV.Txn(t.Context(), &pb.TxnRequest{}) }, false},
-		"nested transaction": {func(c *heldConn) { c.KV.Txn(t.Context(), emptyTxn) }, true},
-		"grant":              {(*heldConn).grant, true},
+		"read":               {func(c *manualConn) { c.KV.Txn(t.Context(), read(false)) }, true},
+		"serializable read":  {func(c *manualConn) { c.KV.Txn(t.Context(), read(true)) }, false},
+		"empty transaction":  {func(c *manualConn) { c.KV.Txn(t.Context(), &pb.TxnRequest{}) }, false},
+		"nested transaction": {func(c *manualConn) { c.KV.Txn(t.Context(), emptyTxn) }, true},
+		"grant":              {(*manualConn).grant, true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			conn := newHeldConn(t)
+			conn := newManualConn(t)
 			conn.latency = time.Minute // prevents hedged requests
 			request := func() { c.request(conn) }
 			conn.send(conn.grant)(100)
@@ -146,8 +146,8 @@ func TestConn_ReportsALowerRevisionOfAQuorum(t *testing.T) {
 	}
 }
 
-func TestConn_RejectsAReadOfOldData(t *testing.T) {
-	conn := newHeldConn(t)
+func TestConn_RejectsAStaleRead(t *testing.T) {
+	conn := newManualConn(t)
 	conn.send(conn.grant)(100)
 	var err error
 	read := func() { _, err = conn.KV.Txn(t.Context(), read(false)) }
@@ -160,18 +160,18 @@ func TestConn_RejectsAReadOfOldData(t *testing.T) {
 		(<-conn.etcd.requests) <- revision
 	}
 	<-done
-	require.ErrorIs(t, err, errLags)
+	require.ErrorIs(t, err, errStaleRead)
 	require.True(t, Classify(err).Transient)
 	require.Empty(t, conn.lost)
 	conn.send(read)(101)
 	require.NoError(t, err)
 	require.Empty(t, conn.lost)
 	conn.send(conn.grant)(100)
-	require.Len(t, conn.lost, 1, "the read has shown that etcd had committed revision 101")
+	require.Len(t, conn.lost, 1, "the read showed that etcd had committed revision 101")
 }
 
-func TestConn_AcceptsAnswersInAnotherOrder(t *testing.T) {
-	conn := newHeldConn(t)
+func TestConn_AcceptsResponsesOutOfOrder(t *testing.T) {
+	conn := newManualConn(t)
 	first, second := conn.send(conn.grant), conn.send(conn.grant)
 	second(101)
 	first(100)
@@ -187,7 +187,7 @@ func TestConn_AcceptsAnswersInAnotherOrder(t *testing.T) {
 }
 
 func TestMoment_CommittedCountsUntilARollback(t *testing.T) {
-	conn := newHeldConn(t)
+	conn := newManualConn(t)
 	m := conn.Now()
 	m.Committed(100)
 	m.Committed(90)
@@ -199,12 +199,12 @@ func TestMoment_CommittedCountsUntilARollback(t *testing.T) {
 }
 
 // silentEtcd counts transactions, and answers none.
-type silentEtcd struct {
+type unresponsiveEtcd struct {
 	pb.KVClient
 	txns atomic.Int64
 }
 
-func (s *silentEtcd) Txn(ctx context.Context, _ *pb.TxnRequest, _ ...grpc.CallOption) (*pb.TxnResponse, error) {
+func (s *unresponsiveEtcd) Txn(ctx context.Context, _ *pb.TxnRequest, _ ...grpc.CallOption) (*pb.TxnResponse, error) {
 	s.txns.Add(1)
 	<-ctx.Done()
 	return nil, ctx.Err()
@@ -214,7 +214,7 @@ func (s *silentEtcd) Txn(ctx context.Context, _ *pb.TxnRequest, _ ...grpc.CallOp
 // request, and another one if the first has got no answer in a minute.
 func TestCheckHistory_OneRequestAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn, etcd := newConn(t), &silentEtcd{}
+		conn, etcd := newConn(t), &unresponsiveEtcd{}
 		defer conn.Close()
 		conn.Use(etcd, nil, nil)
 		conn.Now().Committed(100)
@@ -225,7 +225,7 @@ func TestCheckHistory_OneRequestAtATime(t *testing.T) {
 				synctest.Wait()
 				require.EqualValues(t, n+1, etcd.txns.Load())
 			}
-			time.Sleep(maxCheck)
+			time.Sleep(historyCheckTimeout)
 			synctest.Wait()
 		}
 	})

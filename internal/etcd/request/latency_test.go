@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-func TestDelay_FollowsTheLatencyOfAnswers(t *testing.T) {
+func TestDelay_FollowsResponseLatency(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		do := func(took time.Duration, err error) {
@@ -45,7 +45,7 @@ func TestDelay_AfterAnElection(t *testing.T) {
 
 // An answer takes 30 ms. As soon as a client has the first one, it does not take a pause of twice
 // that time for silence.
-func TestSilent(t *testing.T) {
+func TestUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		Do(within(200*ms), conn, func(context.Context) (int, error) { time.Sleep(30 * ms); return 0, nil })

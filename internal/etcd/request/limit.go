@@ -47,7 +47,7 @@ func (l Limit) Wait(a, b <-chan struct{}) error {
 // etcd has answered any request of the client within Patience, or if the process stood still at
 // Deadline.
 func (l Limit) Extension(c *Conn) time.Duration {
-	return max(l.Patience-c.SinceResponse(), c.standstill.extension(l.Deadline))
+	return max(l.Patience-c.SinceResponse(), c.pauses.extension(l.Deadline))
 }
 
 // firstHedge returns how long a request may go without a response before it is sent again.

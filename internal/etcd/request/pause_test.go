@@ -13,25 +13,25 @@ import (
 
 // freeze makes it look as if the process stood still for d until now. In virtual time, timers
 // cannot be late.
-func (s *standstill) freeze(d time.Duration) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.seen = time.Now().Add(-d)
+func (d *pauseDetector) freeze(pause time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.seen = time.Now().Add(-pause)
 }
 
 // The process stands still until the deadline of a request. Etcd answers the next one.
-func TestDo_LooksAgainAfterTheProcessStoodStill(t *testing.T) {
+func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 	for name, c := range map[string]struct {
-		still   time.Duration
-		cancel  bool // the caller gives up
-		answers bool // etcd answers when the process goes on
-		took    time.Duration
-		err     error
+		pause    time.Duration
+		cancel   bool // the caller gives up
+		responds bool // etcd answers when the process goes on
+		took     time.Duration
+		err      error
 	}{
 		"etcd is healthy":      {time.Minute, false, true, time.Second, nil},
-		"etcd is unresponsive": {time.Minute, false, false, time.Second + recovery, ErrNoAnswer},
+		"etcd is unresponsive": {time.Minute, false, false, time.Second + pauseRecovery, ErrNoAnswer},
 		"the caller gave up":   {time.Minute, true, true, time.Second, context.Canceled},
-		"no pause":             {beat, false, true, time.Second, ErrNoAnswer},
+		"no pause":             {pauseCheckInterval, false, true, time.Second, ErrNoAnswer},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -39,15 +39,15 @@ func TestDo_LooksAgainAfterTheProcessStoodStill(t *testing.T) {
 				defer conn.Close()
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
-				var awake atomic.Bool
+				var resumed atomic.Bool
 				time.AfterFunc(time.Second-1, func() {
-					conn.standstill.freeze(c.still)
-					if awake.Store(true); c.cancel {
+					conn.pauses.freeze(c.pause)
+					if resumed.Store(true); c.cancel {
 						cancel()
 					}
 				})
 				r := Do(Limit{Ctx: ctx, Deadline: start.Add(time.Second)}, conn, func(ctx context.Context) (int, error) {
-					if awake.Load() && c.answers {
+					if resumed.Load() && c.responds {
 						return 1, nil
 					}
 					return never[int](ctx)
@@ -60,7 +60,7 @@ func TestDo_LooksAgainAfterTheProcessStoodStill(t *testing.T) {
 	}
 }
 
-func TestExtension_AfterTheProcessStoodStill(t *testing.T) {
+func TestExtension_AfterAProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		time.Sleep(time.Hour)
@@ -68,12 +68,12 @@ func TestExtension_AfterTheProcessStoodStill(t *testing.T) {
 		for range 2 {
 			require.LessOrEqual(t, extension(time.Now()), time.Duration(0))
 			require.Zero(t, conn.RecentPause())
-			conn.standstill.freeze(time.Minute)
-			require.Equal(t, recovery, extension(time.Now()))
+			conn.pauses.freeze(time.Minute)
+			require.Equal(t, pauseRecovery, extension(time.Now()))
 			require.Equal(t, time.Minute, conn.RecentPause())
-			require.Equal(t, recovery, extension(time.Now().Add(-time.Second)), "the deadline passed during the pause")
+			require.Equal(t, pauseRecovery, extension(time.Now().Add(-time.Second)), "the deadline passed during the pause")
 			require.Zero(t, extension(time.Now().Add(-time.Hour)), "the pause began after the deadline")
-			time.Sleep(recovery)
+			time.Sleep(pauseRecovery)
 		}
 		conn.Close()
 		time.Sleep(time.Hour)
@@ -83,7 +83,7 @@ func TestExtension_AfterTheProcessStoodStill(t *testing.T) {
 
 // Etcd is silent, and the process stands still again and again. Only the standstill at the deadline
 // extends the call.
-func TestDo_EndsAlthoughTheProcessStandsStillAgainAndAgain(t *testing.T) {
+func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn, start := newConn(t), time.Now()
 		defer conn.Close()
@@ -92,12 +92,12 @@ func TestDo_EndsAlthoughTheProcessStandsStillAgainAndAgain(t *testing.T) {
 		freezing.Go(func() {
 			for range 10 {
 				time.Sleep(2500 * ms)
-				conn.standstill.freeze(2400 * ms)
+				conn.pauses.freeze(2400 * ms)
 				conn.RecentPause()
 			}
 		})
 		r := Do(within(3*time.Second), conn, never[int])
 		require.ErrorIs(t, r.Err, ErrNoAnswer)
-		require.Equal(t, 5*time.Second+recovery, time.Since(start))
+		require.Equal(t, 5*time.Second+pauseRecovery, time.Since(start))
 	})
 }

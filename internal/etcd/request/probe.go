@@ -14,7 +14,7 @@ import (
 const (
 	// maxStart is how long a new client waits for the probe of an unresponsive member, unless its
 	// other requests are slow too.
-	maxStart = 500 * time.Millisecond
+	verifyWait = 500 * time.Millisecond
 
 	// probeInterval is the shortest time between two rounds of probes.
 	probeInterval = time.Second
@@ -46,7 +46,7 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 	if len(c.Etcd.Endpoints()) < 2 {
 		return nil
 	}
-	patience := min(max(maxStart, 4*c.Delay()), time.Until(limit.Deadline)/2)
+	patience := min(max(verifyWait, 4*c.Delay()), time.Until(limit.Deadline)/2)
 	c.probes.verifyOnce.Do(func() {
 		ctx, done := context.WithTimeout(c.life, patience)
 		c.probes.verified = ctx.Done()
@@ -83,7 +83,7 @@ func (c *Conn) probeEndpoints(lease int64) {
 	for i, endpoint := range endpoints {
 		probes.Go(func() {
 			if members[i] = c.dial(ctx, endpoint); members[i] != nil {
-				c.probe(c.tokens.mark(ctx), members[i], lease, witnesses)
+				c.probe(c.authTokens.mark(ctx), members[i], lease, witnesses)
 			}
 		})
 	}
@@ -186,7 +186,7 @@ func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) 
 // That costs an etcd client without ShareAuthToken a login. While the client waits for one of two
 // clusters to disappear, it mostly skips the watch and assumes that both are still there.
 func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *pb.ResponseHeader {
-	if c.LogsInPerStream() && c.cluster.err() != nil && c.tokens.own.since(time.Now().Add(-probeLoginInterval)) {
+	if c.LogsInPerStream() && c.cluster.err() != nil && c.authTokens.perStream.loggedInSince(time.Now().Add(-probeLoginInterval)) {
 		c.cluster.restartCountdown()
 		return nil
 	}
@@ -194,7 +194,7 @@ func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *
 	if err != nil {
 		return nil
 	}
-	c.tokens.streamOpened()
+	c.authTokens.streamOpened()
 	create := &pb.WatchCreateRequest{Key: []byte{0}}
 	stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}) // Recv reports a failure
 	rejection, _ := stream.Recv()

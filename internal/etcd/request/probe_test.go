@@ -17,7 +17,7 @@ import (
 
 // Two clusters have the same user. Each one refuses the login tokens of the other, and no refusal
 // has the ID of a cluster.
-func TestDo_FindsASecondClusterThatRefusesTheToken(t *testing.T) {
+func TestDo_FindsASecondClusterThatRejectsTheAuthToken(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -41,7 +41,7 @@ func TestDo_FindsASecondClusterThatRefusesTheToken(t *testing.T) {
 					conn.read(time.Minute)
 				}
 				synctest.Wait()
-				require.ErrorIs(t, conn.Usable(), ErrTwoClusters, "the second cluster has started later")
+				require.ErrorIs(t, conn.Usable(), ErrTwoClusters, "the second cluster started after the client")
 			})
 		})
 	}
@@ -124,7 +124,7 @@ func TestVerify_UnresponsiveMember(t *testing.T) {
 		conn := e.newConn(ShareAuthToken)
 		e.start("b", frozen)
 		frozen.Members()[1].Pause()
-		for _, want := range []time.Duration{maxStart, 0} {
+		for _, want := range []time.Duration{verifyWait, 0} {
 			began := time.Now()
 			require.NoError(t, conn.Verify(within(time.Minute), 1))
 			require.Equal(t, want, time.Since(began))
@@ -147,7 +147,7 @@ func TestVerify_BlockingDialer(t *testing.T) {
 		cluster.ExpireTokens()
 		began := time.Now()
 		require.NoError(t, conn.start())
-		require.LessOrEqual(t, time.Since(began), maxStart+youth)
+		require.LessOrEqual(t, time.Since(began), verifyWait+authTokenGrace)
 		began = time.Now()
 		conn.cancel()
 		conn.tasks.Wait()

@@ -26,7 +26,7 @@ type Opener[T interface{ Context() context.Context }] struct {
 
 	// If the etcd client logs in for each stream, one that was opened stays here until Open returns
 	// it.
-	login[*Stream[T]]
+	sharedLogin[*Stream[T]]
 }
 
 // Open opens a stream, if possible to another member than avoid. ctx bounds only the opening. The
@@ -39,7 +39,7 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 			return nil, err
 		}
 		// The caller gets a new stream even if it has ended, because only the caller pauses then.
-		if s := r.value; o.forget(r) && (s.Client.Context().Err() == nil || !r.got.Before(began)) {
+		if s := r.value; o.forget(r) && (s.Client.Context().Err() == nil || !r.receivedAt.Before(began)) {
 			cancel := s.Cancel
 			stop := context.AfterFunc(life, cancel)
 			s.Cancel = func() {
@@ -54,9 +54,9 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 
 // get returns a stream for which the etcd client has logged in. The next call of Open gets the same
 // one.
-func (o *Opener[T]) get(ctx context.Context, avoid string) (*result[*Stream[T]], error) {
+func (o *Opener[T]) get(ctx context.Context, avoid string) (*loginResult[*Stream[T]], error) {
 	var opened atomic.Bool // by one of several attempts
-	return o.login.get(ctx, func(ctx context.Context) (*Stream[T], error) {
+	return o.sharedLogin.get(ctx, func(ctx context.Context) (*Stream[T], error) {
 		s, err := o.openAnother(ctx, o.conn.life, avoid, 2)
 		if err == nil && !opened.CompareAndSwap(false, true) {
 			s.Cancel()
@@ -77,7 +77,7 @@ func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempt
 	for ; ; attempts-- {
 		life, cancel := context.WithCancel(life)
 		stop := context.AfterFunc(ctx, cancel)
-		client, err := o.open(o.conn.tokens.mark(life))
+		client, err := o.open(o.conn.authTokens.mark(life))
 		if !stop() && err == nil {
 			err = context.Cause(ctx)
 		}
@@ -85,14 +85,14 @@ func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempt
 			cancel()
 			return nil, err
 		}
-		o.conn.tokens.streamOpened()
+		o.conn.authTokens.streamOpened()
 		member := ""
 		if p, ok := peer.FromContext(client.Context()); ok {
 			member = p.Addr.String()
 		}
 		if attempts <= 1 || member != avoid {
-			used := o.conn.tokens.shared.known()
-			return &Stream[T]{client, member, cancel, func() { o.conn.tokens.refused(used) }}, nil
+			used := o.conn.authTokens.shared.known()
+			return &Stream[T]{client, member, cancel, func() { o.conn.authTokens.rejected(used) }}, nil
 		}
 		cancel()
 	}
@@ -100,5 +100,5 @@ func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempt
 
 // StreamNeedsLogin reports whether opening a stream now would cost a login.
 func (c *Conn) StreamNeedsLogin() bool {
-	return c.Etcd.Username != "" && (c.LogsInPerStream() || c.tokens.shared.known() == nil)
+	return c.Etcd.Username != "" && (c.LogsInPerStream() || c.authTokens.shared.known() == nil)
 }

@@ -23,7 +23,7 @@ type fakeStream struct{ ctx context.Context }
 func (s fakeStream) Context() context.Context { return s.ctx }
 
 func TestOpener_AvoidsAMember(t *testing.T) {
-	errRefused := errors.New("refused")
+	errRejected := errors.New("refused")
 	ended, end := context.WithCancel(t.Context())
 	end()
 	for _, c := range []struct {
@@ -39,18 +39,18 @@ func TestOpener_AvoidsAMember(t *testing.T) {
 		{"the same member twice", 3, []string{"a", "a", "b"}, t.Context(), "b", 3, nil},
 		{"always the same member", 3, []string{"a", "a", "a", "a", "a", "a"}, t.Context(), "a", 5, nil},
 		{"only one member", 1, []string{"a", "a"}, t.Context(), "a", 1, nil},
-		{"rejected", 3, []string{"a", ""}, t.Context(), "", 2, errRefused},
+		{"rejected", 3, []string{"a", ""}, t.Context(), "", 2, errRejected},
 		{"context is done", 3, []string{"b"}, ended, "", 1, context.Canceled},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			conn := newConn(t)
 			conn.Members = func() int { return c.members }
 			var opened []context.Context
-			opener := Opener[fakeStream]{login: login[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
+			opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
 				member := c.chosen[len(opened)]
 				opened = append(opened, ctx)
 				if member == "" {
-					return fakeStream{}, errRefused
+					return fakeStream{}, errRejected
 				}
 				return fakeStream{peer.NewContext(ctx, &peer.Peer{Addr: &net.UnixAddr{Name: member}})}, nil
 			}}
@@ -79,12 +79,12 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 		defer conn.Close()
 		conn.Etcd.Username = "user"
 		var opened []context.CancelFunc // ends the stream
-		endAtOnce := false
-		opener := Opener[fakeStream]{login: login[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
+		closeImmediately := false
+		opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
 			time.Sleep(time.Second)
 			ctx, end := context.WithCancel(ctx)
 			opened = append(opened, end)
-			if endAtOnce {
+			if closeImmediately {
 				end()
 			}
 			return fakeStream{ctx}, nil
@@ -124,9 +124,9 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 			s.Cancel()
 		}
 
-		endAtOnce = true // as a member without a leader does
+		closeImmediately = true // as a member without a leader does
 		open()
-		require.Len(t, opened, 9, "the caller learns of the end, and pauses")
+		require.Len(t, opened, 9, "Open should return the closed stream, so that the caller backs off")
 	})
 }
 
@@ -136,7 +136,7 @@ func TestOpener_AvoidsAMemberDespiteTheLogin(t *testing.T) {
 	defer conn.Close()
 	conn.Etcd.Username = "user"
 	chosen := []string{"a", "b"}
-	opener := Opener[fakeStream]{login: login[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
+	opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
 		member := chosen[0]
 		chosen = chosen[1:]
 		return fakeStream{peer.NewContext(ctx, &peer.Peer{Addr: &net.UnixAddr{Name: member}})}, nil
@@ -148,7 +148,7 @@ func TestOpener_AvoidsAMemberDespiteTheLogin(t *testing.T) {
 }
 
 // Etcd sends many changes together if it was busy. gRPC refuses answers above 4 MiB by default.
-func TestOpener_LargeAnswers(t *testing.T) {
+func TestOpener_LargeResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)
 		cluster := memetcd.New(memetcd.Config{Members: 2})
