@@ -15,39 +15,40 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// tokens has the login token of a Conn, which shows etcd that the user has logged in. In this
-// package each token is a login token.
+// authTokens manages a Conn's auth token, which proves to etcd that the user has logged in.
 //
-// If the user has a password, etcd's client requests a token before it opens a stream, and after
-// etcd has refused the token of a request. It adds the token to each request, and etcd ignores any
-// other. So a Conn cannot use a token of its own. Instead, the interceptor ShareAuthToken answers the
-// requests for a token. They get the same one until etcd refuses that. The token is
+// If the user has a password, clientv3 logs in before it opens each stream, and whenever etcd
+// rejects a request's auth token. It attaches its auth token to every request, and etcd ignores any
+// other, so a Conn can't supply its own. Instead, [ShareAuthToken] intercepts clientv3's logins,
+// and returns the same auth token to all of them until etcd rejects it. An auth token goes through
+// these states:
 //
-//   - requested: one request for it is under way
-//   - known: tokens.shared returns it to etcd's client
-//   - used: etcd's client has it
-//   - refused: etcd's client requests another one
+//   - requested: a single login is in flight
+//   - known: shared caches it, and returns it to clientv3
+//   - used: clientv3 attaches it to requests
+//   - rejected: shared forgets it, so clientv3's next login reaches etcd
 //
-// The file own.go is for an etcd client without ShareAuthToken.
+// For an etcd client without ShareAuthToken, see [streamLogins].
 type authTokens struct {
 	conn *Conn
 
-	intercepted atomic.Bool // the etcd client has ShareAuthToken
+	intercepted atomic.Bool // ShareAuthToken has seen a request, so the etcd client has it
 	shared      sharedLogin[*pb.AuthenticateResponse]
 
-	// used is the token of etcd's client. It is nil if that may have none: version 3.5 forgets a
-	// refused token, and gets the next one only if its request is not given up.
+	// used is the auth token that clientv3 holds, or nil if it may hold none. clientv3 3.5 discards
+	// a rejected auth token, and gets no replacement if the request is canceled during the login.
 	used atomic.Pointer[authToken]
 
-	perStream streamLogins // of an etcd client without ShareAuthToken
+	perStream streamLogins // only for an etcd client without ShareAuthToken
 
-	checking atomic.Bool // check runs
+	checking atomic.Bool // [authTokens.check] is running
 }
 
+// An authToken is the result of a successful login.
 type authToken = loginResult[*pb.AuthenticateResponse]
 
-// ShareAuthToken is an interceptor that must come after the interceptor of etcd's client. It changes
-// only requests of a Conn.
+// ShareAuthToken is a gRPC interceptor that lets all requests and streams of a [Conn] share one
+// auth token. It must be chained after clientv3's own interceptor, and leaves other requests alone.
 func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	t, _ := ctx.Value(authTokensKey{}).(*authTokens)
 	if t == nil {
@@ -56,9 +57,10 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 	t.intercepted.Store(true)
 	if out, ok := reply.(*pb.AuthenticateResponse); ok {
 		return t.share(ctx, out, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
-			ctx = unmark(ctx) // the interceptor may be there twice
+			ctx = unmark(ctx) // the interceptor may be installed twice
 			resp := &pb.AuthenticateResponse{}
-			return resp, invoke(ctx, method, req, resp, cc) // opts may refer to variables of a caller that has given up
+			// Omit opts, which may point to the variables of a caller that has since returned.
+			return resp, invoke(ctx, method, req, resp, cc)
 		})
 	}
 	used := t.used.Load()
@@ -68,17 +70,18 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 	}
 	err = t.handleError(used, err)
 	if AuthTokenRejected(rpctypes.Error(err)) && used != nil && used == t.shared.known() {
-		// Etcd's client now repeats the request with the same token. Each pause doubles the age of the
-		// token, so only a few requests follow before the client gets another one.
+		// The auth token is still cached, so clientv3 will retry with the same one. Each sleep
+		// doubles its age, which leaves room for only a few retries before the grace period is over
+		// and it is replaced.
 		age := time.Since(used.receivedAt)
 		syncutil.Sleep(ctx, min(age, authTokenGrace-age))
 	}
 	return err
 }
 
-// share answers a request for a token. The answer has no token if etcd refuses the request because
-// of the last token, as version 3.4.13 does. Etcd's client then forgets that token, and requests
-// another one later.
+// share serves one of clientv3's logins from the shared login. If etcd rejects the login itself
+// because it carries the old auth token, as version 3.4.13 does, share reports success with an
+// empty auth token. That makes clientv3 drop the old one and log in again later.
 func (t *authTokens) share(ctx context.Context, out *pb.AuthenticateResponse, request func(context.Context) (*pb.AuthenticateResponse, error)) error {
 	login, err := t.shared.get(ctx, request)
 	if err != nil {
@@ -93,12 +96,14 @@ func (t *authTokens) share(ctx context.Context, out *pb.AuthenticateResponse, re
 	return nil
 }
 
-// errNoToken makes etcd's client request a token. Etcd returns this error for a request without a
-// token, unless the client has a certificate. Then etcd takes the user from that, and denies what
-// this user may not do.
+// errNoAuthToken makes clientv3 log in. etcd returns it for a request without an auth token, unless
+// the client has a TLS certificate. In that case, etcd takes the user from the certificate, and
+// denies whatever that user may not do.
 var errNoAuthToken = rpctypes.ErrGRPCUserEmpty
 
-// explain returns the error of a request that was sent when etcd's client had the token used.
+// handleError updates the auth token's state after a request, and returns the error that clientv3
+// should see. used is the auth token that clientv3 held when the request was sent. If a denied
+// request may have carried no auth token, the error becomes [errNoAuthToken].
 func (t *authTokens) handleError(used *authToken, err error) error {
 	switch etcdErr := rpctypes.Error(err); {
 	case AuthTokenRejected(etcdErr):
@@ -112,26 +117,28 @@ func (t *authTokens) handleError(used *authToken, err error) error {
 	return err
 }
 
-// youth is how long a token stays after it was refused. A member that is a little behind does not
-// know a new token yet. Etcd's client then sends the request to the next member.
+// authTokenGrace is how long after a login the new auth token is kept even if a member rejects it.
+// A member that lags slightly doesn't know the auth token yet, and clientv3 retries on the next
+// member.
 const authTokenGrace = time.Second
 
-// refused records that a member has rejected a token. While the endpoints belong to two clusters,
-// one of them rejects every token, so logging in again would not help.
+// rejected discards an auth token that a member has rejected, unless it is within [authTokenGrace].
+// It also keeps the auth token while the endpoints belong to two clusters: one of them rejects
+// every auth token, so logging in again would not help.
 func (t *authTokens) rejected(used *authToken) {
 	if used != nil && time.Since(used.receivedAt) >= authTokenGrace && t.conn.cluster.err() == nil {
 		t.shared.forget(used)
 	}
 }
 
-// gotSince reports whether the client has got a token since then.
+// loggedInSince reports whether the client has obtained an auth token since start.
 func (t *authTokens) loggedInSince(start time.Time) bool {
 	login := t.shared.known()
 	return login != nil && login.receivedAt.After(start) || t.perStream.loggedInSince(start)
 }
 
-// AuthTokenRejected reports whether etcd has refused a request because of its token, and may accept it
-// with another one.
+// AuthTokenRejected reports whether err means that etcd rejected a request's auth token, and may
+// accept the request with a new one.
 func AuthTokenRejected(err error) bool {
 	return errors.Is(err, rpctypes.ErrInvalidAuthToken) || errors.Is(err, rpctypes.ErrAuthOldRevision) || errors.Is(err, rpctypes.ErrUserEmpty)
 }
@@ -143,23 +150,25 @@ func (c *Conn) HasCredentials() bool {
 
 type authTokensKey struct{}
 
-// mark marks the requests of a Conn for ShareAuthToken.
+// mark returns a context that identifies a request to [ShareAuthToken] as belonging to t's Conn.
 func (t *authTokens) mark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, authTokensKey{}, t)
 }
 
-// unmark hides a request from ShareAuthToken.
+// unmark returns a context that makes [ShareAuthToken] ignore a request. [IsMarked] reports true
+// for it.
 func unmark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, authTokensKey{}, (*authTokens)(nil))
 }
 
-// IsMarked reports whether this package already retries a request.
+// IsMarked reports whether ctx belongs to a request from this package, which other interceptors
+// therefore needn't retry.
 func IsMarked(ctx context.Context) bool { return ctx.Value(authTokensKey{}) != nil }
 
 type denialKey struct{}
 
-// ExpectDenial marks a request that etcd is meant to deny, so that the denial causes no login.
-// clientv3 3.5 drops its auth token during a login, which makes concurrent requests fail.
+// ExpectDenial marks a request that etcd is expected to deny, so that the denial doesn't trigger a
+// login. clientv3 3.5 drops its auth token during a login, which makes concurrent requests fail.
 func ExpectDenial(ctx context.Context) context.Context {
 	return context.WithValue(ctx, denialKey{}, true)
 }

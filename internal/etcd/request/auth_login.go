@@ -14,34 +14,45 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// A login shares the result of a request that costs etcd a login, about 80 ms of processor time.
-// Etcd spends that time even if the client gives the request up. So one request is under way at a
-// time, it goes on if its callers give up, and later callers get its result.
+// A sharedLogin deduplicates a request that costs etcd a login, which takes about 80 ms of CPU
+// time. etcd spends that time even if the client cancels the request, so only one is in flight at a
+// time, it continues when its callers give up, and its result is cached for later callers.
 type sharedLogin[T any] struct {
 	conn *Conn
 
-	mu      sync.Mutex      // guards all below
-	last    *loginResult[T] // nil if the next caller needs another one
-	backoff time.Duration   // after the last request if that failed; otherwise 0
+	mu      sync.Mutex      // guards the fields below
+	last    *loginResult[T] // in flight or finished; nil if the next caller must send a request
+	backoff time.Duration   // delay after the most recent request if it failed, otherwise 0
 }
 
+// A loginResult is the outcome of one request by a [sharedLogin].
 type loginResult[T any] struct {
-	done       chan struct{} // closed when all below is valid
+	done       chan struct{} // closed once the fields below are set
 	value      T
 	err        error
-	receivedAt time.Time // when the answer came
-	retryAt    time.Time // when the client may send another request after err
+	receivedAt time.Time // when the request finished
+	retryAt    time.Time // if err is set, the earliest time for another request
 }
 
 const (
-	loginInterval   = 3 * time.Second // the longest time until other members get the request too
-	loginTimeout    = maxDelay        // until the only member gets it again, which costs it as much as the first time
-	loginRound      = 5 * time.Minute // until the client abandons all pending attempts and starts over
-	maxLoginBackoff = 8 * time.Second // after a failed request; a wrong password costs etcd as much time as the right one
+	// loginInterval is the longest wait before a login is first hedged to other members.
+	loginInterval = 3 * time.Second
+
+	// loginTimeout is the wait before a login is resent if there is only one member, for which the
+	// duplicate is as expensive as the original.
+	loginTimeout = maxDelay
+
+	// loginRound is how long the client waits before it abandons all attempts and starts over.
+	loginRound = 5 * time.Minute
+
+	// maxLoginBackoff caps the delay after a failed login. A wrong password costs etcd as much time
+	// as the right one.
+	maxLoginBackoff = 8 * time.Second
 )
 
-// get returns the last result, or the error of the last request. If there is neither, get sends a
-// request, or waits for the one that is under way.
+// get returns the cached result, waiting for the request in flight if there is one. It starts a new
+// request with send if nothing is cached, or if the cached result is an error whose backoff has
+// elapsed.
 func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T, error)) (*loginResult[T], error) {
 	life := l.conn.life
 	l.mu.Lock()
@@ -50,7 +61,7 @@ func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T,
 		last = &loginResult[T]{done: make(chan struct{})}
 		l.last = last
 		l.conn.tasks.Go(func() {
-			// The values of ctx stay, because interceptors may use them.
+			// Detach from the caller, but keep the context's values for interceptors.
 			ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 			defer context.AfterFunc(life, cancel)()
 			l.run(ctx, last, send)
@@ -67,11 +78,13 @@ func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T,
 	}
 }
 
+// run sends the request until it gets a result or ctx is done, and publishes the outcome in last.
 func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send func(context.Context) (T, error)) {
 	// A lease has to survive a login that goes to an unresponsive member.
 	hedge := cmp.Or(l.conn.TTL/4, loginInterval)
 	r := Result[T]{Err: ErrNoAnswer}
-	for errors.Is(r.Err, ErrNoAnswer) && ctx.Err() == nil { // an error would fail requests that have time left
+	// Never time out, because that would fail callers that still have time left.
+	for errors.Is(r.Err, ErrNoAnswer) && ctx.Err() == nil {
 		r = do(l.conn.loginLimit(ctx, time.Now().Add(loginRound), hedge), l.conn, send)
 	}
 	last.value, last.err, last.receivedAt = r.Value, r.Err, time.Now()
@@ -79,13 +92,14 @@ func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send fun
 	defer l.mu.Unlock()
 	err := rpctypes.Error(r.Err)
 	if l.backoff = min(max(MaxBackoff, 2*l.backoff), maxLoginBackoff); err == nil || AuthTokenRejected(err) || errors.Is(err, rpctypes.ErrAuthNotEnabled) {
-		l.backoff = 0 // an operator may turn authentication on at any moment
+		l.backoff = 0 // an operator may enable authentication at any moment
 	}
 	last.retryAt = time.Now().Add(l.backoff)
 	close(last.done)
 }
 
-// known returns the last result unless it is an error, or not there yet.
+// known returns the cached result, or nil if there is none, it is still in flight, or it is an
+// error.
 func (l *sharedLogin[T]) known() *loginResult[T] {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -95,8 +109,8 @@ func (l *sharedLogin[T]) known() *loginResult[T] {
 	return nil
 }
 
-// forget makes the next call of get send a request, unless another one has been sent since r. It
-// reports whether r was the last result.
+// forget discards r if it is the cached result, so that the next call to get sends a request. It
+// reports whether it did.
 func (l *sharedLogin[T]) forget(r *loginResult[T]) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -107,8 +121,9 @@ func (l *sharedLogin[T]) forget(r *loginResult[T]) bool {
 	return true
 }
 
-// loginLimit returns the limit of a login, which is hedged after the given time or loginInterval,
-// whichever is shorter. A member without an etcd leader rejects the login instead of hanging.
+// loginLimit returns the [Limit] for a login, which is first hedged after hedge or [loginInterval],
+// whichever is shorter, or after [loginTimeout] if there is only one member. Its context makes a
+// member without an etcd leader reject the login instead of hanging.
 func (c *Conn) loginLimit(ctx context.Context, deadline time.Time, hedge time.Duration) Limit {
 	limit := Limit{Ctx: clientv3.WithRequireLeader(ctx), Deadline: deadline, Interval: min(hedge, loginInterval)}
 	if c.Members() == 1 {

@@ -10,26 +10,29 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// ownLogins are those of an etcd client without ShareAuthToken, which logs in by itself: before it
-// opens a stream, and when etcd has refused the token of a request. It gives the login up together
-// with the stream or the request. After a restart of etcd, many such clients would keep it busy
-// with logins for ever. So a Conn
+// streamLogins limits the logins of an etcd client without [ShareAuthToken]. Such a client logs in
+// on its own, before it opens each stream and whenever etcd rejects a request's auth token, and it
+// abandons the login if the stream or request is canceled. After an etcd restart, many such clients
+// could keep etcd busy with abandoned logins forever. To prevent that, a Conn:
 //
-//   - lets no request log in: see withoutLogin
-//   - opens a stream instead, for which all refused requests wait: see await
-//   - does not give up a stream while the etcd client logs in for it: see Opener
+//   - never lets a request log in; see [withoutLogin]
+//   - triggers one login by opening a stream, and makes all rejected requests wait for it; see
+//     [streamLogins.await]
+//   - doesn't abandon a stream while clientv3 is logging in for it; see [Opener]
 type streamLogins struct {
-	mu     sync.Mutex    // guards all below
-	last   time.Time     // when the etcd client has last logged in
-	needed chan struct{} // closed at the next login; nil if the last token is good as far as the Conn knows
+	mu     sync.Mutex    // guards the fields below
+	last   time.Time     // when clientv3 last logged in
+	needed chan struct{} // closed by the next login; nil unless the auth token was rejected
 }
 
-// LogsInPerStream reports whether each stream costs a login, because the etcd client has no ShareAuthToken.
+// LogsInPerStream reports whether each stream costs a login, which is the case if the etcd client
+// has a password but [ShareAuthToken] hasn't seen any of its requests.
 func (c *Conn) LogsInPerStream() bool {
 	return c.Etcd.Username != "" && !c.authTokens.intercepted.Load()
 }
 
-// call sends a request, and lets only an etcd client with ShareAuthToken log in.
+// call sends a unary request. Without [ShareAuthToken], it keeps clientv3 from logging in if etcd
+// rejects the auth token, and records that a login is needed instead.
 func call[Request, Response any](ctx context.Context, c *Conn, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
 	r Request, opts ...grpc.CallOption) (Response, error) {
 	if !c.LogsInPerStream() {
@@ -43,8 +46,8 @@ func call[Request, Response any](ctx context.Context, c *Conn, send func(context
 	return resp, err
 }
 
-// withoutLogin sends a request. If etcd refuses its token, withoutLogin ends its ctx, because
-// etcd's client would log in.
+// withoutLogin sends a unary request. If etcd rejects the auth token, it cancels the request's
+// context before clientv3 can log in, and returns the rejection.
 func withoutLogin[Request, Response any](ctx context.Context, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
 	r Request, opts ...grpc.CallOption) (Response, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -60,7 +63,9 @@ func withoutLogin[Request, Response any](ctx context.Context, send func(context.
 	return resp, err
 }
 
-// refused records that etcd has refused the token of a request that was sent then.
+// rejected records that a login is needed, because etcd rejected the auth token of a request sent
+// at the given time. It ignores requests sent before the last login or within [authTokenGrace] of
+// it.
 func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -68,12 +73,14 @@ func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 		return
 	}
 	s.needed = make(chan struct{})
-	if unused := c.Renewals.known(); c.Renewals.forget(unused) { // await needs another login
+	// Discard any unclaimed stream, so that await opens a new one and thereby logs in.
+	if unused := c.Renewals.known(); c.Renewals.forget(unused) {
 		unused.value.Cancel()
 	}
 }
 
-// afterLogin returns send for an etcd client without ShareAuthToken.
+// afterLogin wraps send for an etcd client without [ShareAuthToken]. Each attempt first waits for a
+// login if one is needed, and a rejected auth token becomes a transient error.
 func afterLogin[T any](c *Conn, send func(context.Context) (T, error)) func(context.Context) (T, error) {
 	return func(ctx context.Context) (value T, err error) {
 		if err := c.authTokens.perStream.await(ctx, c); err != nil {
@@ -86,12 +93,13 @@ func afterLogin[T any](c *Conn, send func(context.Context) (T, error)) func(cont
 	}
 }
 
-// refusedToken is the error of a request that can be sent again after a login.
+// rejectedAuthToken wraps the error of a request that can be retried after a login.
 type rejectedAuthToken struct{ error }
 
 func (r rejectedAuthToken) Unwrap() error { return r.error }
 
-// await returns when the etcd client has a token that etcd may accept.
+// await blocks until clientv3 has an auth token that etcd may accept. If a login is needed, await
+// triggers it by opening a keepalive stream.
 func (s *streamLogins) await(ctx context.Context, c *Conn) error {
 	s.mu.Lock()
 	needed := s.needed
@@ -103,21 +111,21 @@ func (s *streamLogins) await(ctx context.Context, c *Conn) error {
 	defer cancel()
 	_, err := c.Renewals.get(until, "")
 	if syncutil.Closed(needed) {
-		c.recheck() // a member of another cluster rejects every token
+		c.recheck() // a member of another cluster rejects every auth token
 		return nil
 	}
 	return err
 }
 
-// streamOpened records that the etcd client has opened a stream, for which it has logged in unless
-// it has ShareAuthToken.
+// streamOpened must be called after a stream is opened. Without [ShareAuthToken], clientv3 has just
+// logged in for it.
 func (t *authTokens) streamOpened() {
 	if t.conn.LogsInPerStream() {
 		t.perStream.loggedIn()
 	}
 }
 
-// done records that the etcd client has logged in.
+// loggedIn records a login, and wakes the requests that are waiting for one.
 func (s *streamLogins) loggedIn() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,7 +136,7 @@ func (s *streamLogins) loggedIn() {
 	}
 }
 
-// since reports whether the etcd client has logged in since then.
+// loggedInSince reports whether clientv3 has logged in since start.
 func (s *streamLogins) loggedInSince(start time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -13,38 +13,37 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// A cluster that was restored from a backup neither accepts nor refuses the login tokens from
-// before. A token contains the Raft index at which etcd issued it, and each member waits until it
-// has reached that index. The restored cluster begins again at a lower index, so requests with such
-// a dead token stay unanswered for hours.
+// A cluster restored from a backup neither accepts nor rejects auth tokens issued before the
+// restore. An auth token contains the Raft index at which it was issued, and a member waits until
+// it has reached that index. The restored cluster restarts from a lower index, so requests with
+// such a dead auth token hang for hours.
 //
-// An overloaded etcd also leaves requests unanswered. A login costs it about 80 ms of processor
-// time, so logins of all clients would keep it overloaded. The client therefore makes sure that the
-// token is the reason: see isDead.
+// Requests also hang when etcd is overloaded. A login costs about 80 ms of CPU time, so if every
+// client reacted by logging in, etcd would stay overloaded. The client therefore first confirms
+// that its auth token is the cause; see [authTokens.isDead].
 const (
-	// suspectAfter is how long all requests may stay unanswered before the client suspects its
-	// token.
+	// suspectAfter is how long etcd may go without responding to any request before the client
+	// suspects its auth token.
 	suspectAfter = 2 * time.Second
 
-	// comparisonTime is how long isDead waits for each answer. Do sends an unanswered request to
-	// all members in that time.
+	// comparisonTime is how long isDead waits for each response. That is enough for hedges to reach
+	// every member.
 	comparisonTime = 2 * time.Second
 
-	// maxCheckDelay is the longest time over which the clients of a cluster distribute their
-	// checks.
+	// maxCheckDelay is the longest period over which a cluster's clients spread their checks.
 	maxCheckDelay = 15 * time.Second
 )
 
-// suspect starts a check of the login token if etcd has not answered for a while. The client calls
-// it when a request stays unanswered.
+// suspect starts a background check of the auth token if etcd hasn't responded for [suspectAfter].
+// It is called whenever a request is hedged, and by [Conn.Settle].
 func (t *authTokens) suspect() {
 	if t.conn.Etcd.Username != "" && t.conn.SinceResponse() >= suspectAfter && t.checking.CompareAndSwap(false, true) {
 		t.conn.tasks.Go(t.check)
 	}
 }
 
-// check replaces the login token if it is dead, at most once in a TTL. It waits for a random moment
-// first, because all clients of a cluster suspect their tokens at the same time.
+// check replaces the auth token if it is dead, at most once per TTL. It first sleeps for a random
+// time, because all clients of a cluster become suspicious at the same moment.
 func (t *authTokens) check() {
 	defer t.checking.Store(false)
 	ttl := cmp.Or(t.conn.TTL, maxCheckDelay)
@@ -55,10 +54,10 @@ func (t *authTokens) check() {
 	}
 }
 
-// isDead reports whether etcd answers requests, but none with the login token. The request with the
-// token is a read that a member answers alone. The request without one is a login without a name.
-// Etcd refuses that after a read from a quorum, and checks no password. So an overloaded etcd does
-// not answer the second request faster than the first.
+// isDead reports whether etcd responds to requests without the auth token, but not to those with
+// it. The request with the auth token is a read that a member serves locally, whereas the one
+// without is an [anonymousLogin], which needs a quorum read. An etcd that is merely overloaded is
+// therefore no faster at the second than at the first.
 func (t *authTokens) isDead() bool {
 	withAuthToken := func(ctx context.Context) (any, error) { return t.conn.KV.Txn(ctx, &pb.TxnRequest{}) }
 	withoutAuthToken := func(ctx context.Context) (any, error) {
@@ -67,14 +66,14 @@ func (t *authTokens) isDead() bool {
 	return !t.responds(withAuthToken) && t.responds(withoutAuthToken) && !t.responds(withAuthToken)
 }
 
-// answers reports whether etcd answers a request, or refuses it.
+// responds reports whether a request gets a response, even a rejection, within [comparisonTime].
 func (t *authTokens) responds(send func(context.Context) (any, error)) bool {
 	r := do(Limit{Ctx: t.conn.life, Deadline: time.Now().Add(comparisonTime)}, t.conn, send)
 	return !errors.Is(r.Err, ErrNoAnswer)
 }
 
-// replace makes the etcd client log in again. The etcd client does so before it opens a stream, and
-// then uses the new token for all requests, including those of the program.
+// replace makes clientv3 log in again by opening a stream. clientv3 then uses the new auth token
+// for all requests, including those that the program sends on the same etcd client.
 func (t *authTokens) replace() {
 	t.shared.forget(t.shared.known())
 	ctx, cancel := context.WithTimeout(t.conn.life, loginTimeout)
@@ -87,9 +86,10 @@ func (t *authTokens) replace() {
 	s.Cancel()
 }
 
-// requestWithoutToken sends a login without a name, which etcd refuses after a read from a quorum.
+// anonymousLogin sends a login without a user name, which etcd rejects after a quorum read, without
+// checking a password.
 func anonymousLogin(ctx context.Context, member *grpc.ClientConn) error {
-	ctx = unmark(ctx) // ShareAuthToken must not share the answer
+	ctx = unmark(ctx) // ShareAuthToken must not share the response
 	_, err := pb.NewAuthClient(member).Authenticate(ctx, &pb.AuthenticateRequest{})
 	return err
 }

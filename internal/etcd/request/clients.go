@@ -12,11 +12,11 @@ import (
 	"google.golang.org/grpc"
 )
 
-// NoRecvLimit removes gRPC's limit of 4 MiB for an answer. clientv3 does the same for its own
-// calls.
+// NoRecvLimit lifts gRPC's 4 MiB limit on responses, as clientv3 does for its own calls.
 var NoRecvLimit = grpc.MaxCallRecvMsgSize(math.MaxInt32)
 
-// kvClient checks the answers to transactions, and returns the errors of etcd.
+// A kvClient checks each transaction's response against the cluster's identity and history, and
+// converts gRPC errors with [Error].
 type kvClient struct {
 	pb.KVClient
 	conn *Conn
@@ -24,19 +24,19 @@ type kvClient struct {
 
 var errStaleRead = errors.New("etcd member returned stale data")
 
-// Txn returns the first error that leaves the outcome unknown, even if a later attempt succeeds.
-// The interceptor of clientv3 resends a transaction that a proxy has cancelled, although etcd may
-// have applied it. The caller would not expect the effect of that first attempt in the second
-// answer.
+// Txn sends a transaction. If any attempt fails with an unknown outcome, Txn returns the first such
+// error even if a later attempt succeeds. clientv3's interceptor silently resends a transaction
+// that a proxy has canceled, although etcd may have applied it, and the caller would not expect the
+// second response to show the effect of the first attempt.
 func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOption) (*pb.TxnResponse, error) {
 	var unknown error
-	rejected := false // a member has refused the token, and etcd's client has got another one
+	rejected := false // the previous attempt's auth token was rejected, so clientv3 refreshed it
 	attempted := grpc.OnFinish(func(err error) {
 		if err = Error(err); unknown == nil && err != nil && !Classify(err).NotApplied {
 			unknown = err
 		}
 		if rejected && (err == nil || AuthTokenRejected(err)) {
-			k.conn.recheck()
+			k.conn.recheck() // the rejection may have come from another cluster
 		}
 		rejected = AuthTokenRejected(err)
 	})
@@ -53,13 +53,13 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 	if throughRaft {
 		return resp, k.conn.ObserveQuorum(sent, resp.Header)
 	}
-	// The term does not matter, because the revision shows whether a read is old.
+	// ErrStaleLeader is ignored here, because the revision shows whether a read is stale.
 	if err := k.conn.Observe(resp.Header); errors.Is(err, ErrTwoClusters) {
 		return nil, err
 	}
 	if needsQuorum && sent.Lags(resp.Header) {
-		// A leader that was paused may return old data. Only an answer through Raft shows whether
-		// the cluster was rolled back.
+		// An etcd leader that was paused may return stale data. Only a request that goes through
+		// Raft can distinguish that from a rollback.
 		k.Txn(ctx, emptyTxn)
 		return nil, errStaleRead
 	}
@@ -67,7 +67,7 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 	return resp, nil
 }
 
-// leaseClient sends its requests with call.
+// A leaseClient sends its unary requests through [call].
 type leaseClient struct {
 	pb.LeaseClient
 	conn *Conn
@@ -85,7 +85,7 @@ func (l leaseClient) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveR
 	return call(ctx, l.conn, l.LeaseClient.LeaseTimeToLive, r, opts...)
 }
 
-// authClient sends its requests with call.
+// An authClient sends UserList through [call].
 type authClient struct {
 	pb.AuthClient
 	conn *Conn
@@ -95,8 +95,9 @@ func (a authClient) UserList(ctx context.Context, r *pb.AuthUserListRequest, opt
 	return call(ctx, a.conn, a.AuthClient.UserList, r, opts...)
 }
 
-// KeepAliveOnce sends a single keepalive, without retries. On the wire, a unary call is a stream
-// with one message in each direction, but clientv3 doesn't log in before it sends one.
+// KeepAliveOnce sends a single keepalive, without retries. It uses a unary call, which on the wire
+// is a stream with one message in each direction, because clientv3 doesn't log in before a unary
+// call as it does before a stream.
 func (c *Conn) KeepAliveOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (*pb.LeaseKeepAliveResponse, error) {
 	if err := c.authTokens.perStream.await(ctx, c); err != nil {
 		return nil, err

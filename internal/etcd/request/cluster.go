@@ -6,21 +6,15 @@ import (
 	"time"
 )
 
-// All endpoints must belong to one cluster, or two clients could each hold the same lock in a
-// different cluster. Comparing the cluster ID in every response is free, but not enough:
+// A clusterIdentity tracks which cluster the responses come from. All endpoints must belong to one
+// cluster, or two clients could each hold the same lock in a different cluster. Comparing the
+// cluster ID in every response is free, but it misses two cases, which [probes] cover.
 //
-//   - Errors carry no ID, so a cluster that rejects the client's auth token would go unnoticed.
-//   - Clusters that were started with the same flags share an ID.
+// A conflict begins when a second cluster responds, and lasts until [Conn.Settle] accepts one of
+// the two. Meanwhile, the Conn is unusable.
 //
-// The client therefore probes every endpoint before it uses its first lease, and again after a
-// member has rejected its auth token. Clusters that share an ID and reject each other's auth tokens
-// are not detected, because telling them apart takes repeated logins.
-
-// A clusterIdentity tracks which cluster the responses come from. A conflict begins when a second
-// cluster responds, and lasts until [Conn.Settle] accepts one of the two.
-//
-// The methods that accept a new cluster reset the [history] before they release mu. Otherwise a
-// response from that cluster could pass the ID check and be compared with the old cluster's term
+// The methods that accept a new cluster reset the [history] before they release mu, so that no
+// response from that cluster can pass the ID check and then be compared with the old cluster's term
 // and revision.
 type clusterIdentity struct {
 	mu        sync.Mutex // guards the fields below; acquired before history.mu
@@ -34,8 +28,9 @@ type clusterIdentity struct {
 	countedTo time.Time     // when soleFor was last updated or reset
 }
 
-// observeCluster checks the cluster ID in a response. After a TTL without any response, all leases
-// have expired, so the client accepts a new ID: an operator may have restored a backup.
+// observeCluster checks the cluster ID in a response, and returns the current conflict, if any.
+// After a TTL without any response, all leases have expired, so the client accepts a new ID: an
+// operator may have restored a backup.
 func (c *Conn) observeCluster(id uint64) error {
 	if id == 0 {
 		return nil
@@ -85,9 +80,10 @@ func (ci *clusterIdentity) err() error {
 	return ci.conflict
 }
 
-// Settle must be called about once a second while Usable returns ErrTwoClusters. Once only one
-// cluster has responded for a TTL, the client accepts it: an operator has replaced the other one
-// with a backup, and all earlier leases have expired.
+// Settle must be called about once a second while [Conn.Usable] returns [ErrTwoClusters]. It keeps
+// probing the endpoints, and once only one cluster has responded for a TTL, the client accepts that
+// cluster: an operator has replaced the other one with a backup, and all earlier leases have
+// expired.
 func (c *Conn) Settle() {
 	lost, permanent := c.cluster.settle(c.TTL, &c.history)
 	if permanent {
@@ -122,7 +118,7 @@ func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, pe
 	return lost, false
 }
 
-// restartCountdown makes Settle wait for another TTL.
+// restartCountdown makes [Conn.Settle] wait for another full TTL.
 func (ci *clusterIdentity) restartCountdown() {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()

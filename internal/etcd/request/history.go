@@ -57,9 +57,9 @@ func (h *history) observeQuorum(sent Moment, header *pb.ResponseHeader) (rolledB
 	return rolledBack
 }
 
-// A Moment is what the client knew about etcd's revision and Raft term when it sent a request.
-// Answers can arrive in another order than the requests, so the client compares each answer with
-// the Moment of its own request.
+// A Moment is a snapshot of what the client knew about etcd's revision and Raft term when it sent a
+// request. Responses can arrive out of order, so each one is compared with the Moment of its own
+// request.
 type Moment struct {
 	conn     *Conn
 	restores int
@@ -81,8 +81,8 @@ func (m Moment) Revision() int64 { return m.revision }
 // Term returns the highest Raft term that was known at m.
 func (m Moment) Term() uint64 { return m.term }
 
-// Committed records that etcd has committed a revision. The record has no effect if the cluster was
-// rolled back after m.
+// Committed records that etcd has committed a revision. It has no effect if a rollback has been
+// detected since m.
 func (m Moment) Committed(revision int64) {
 	h := &m.conn.history
 	h.mu.Lock()
@@ -92,15 +92,15 @@ func (m Moment) Committed(revision int64) {
 	}
 }
 
-// Lags reports whether a member answered without the revision that was known to be committed at m.
+// Lags reports whether a response's revision is lower than the one known to be committed at m.
 func (m Moment) Lags(h *pb.ResponseHeader) bool {
 	return h.GetRevision() > 0 && h.GetRevision() < m.revision
 }
 
-// Observe records the cluster and the Raft term in the header of an answer. It returns
-// ErrStaleLeader if the term is lower than in an earlier answer. Such a leader was paused, and has
-// not noticed yet that it was replaced. Observe returns an error that wraps ErrTwoClusters if the
-// endpoints belong to more than one cluster.
+// Observe records the cluster ID and Raft term in a response header. It returns [ErrStaleLeader] if
+// the term is lower than in an earlier response, which happens when a paused etcd leader hasn't yet
+// noticed that it was deposed. It returns an error that wraps [ErrTwoClusters] if the endpoints
+// belong to more than one cluster.
 func (c *Conn) Observe(h *pb.ResponseHeader) error {
 	if err := c.observeCluster(h.GetClusterId()); err != nil {
 		return err
@@ -108,14 +108,15 @@ func (c *Conn) Observe(h *pb.ResponseHeader) error {
 	return c.history.observeTerm(h.GetRaftTerm())
 }
 
-// ObserveQuorum is Observe for the answer to a request that went through Raft. sent is the Moment
-// of the request. Etcd applies such a request after everything that it committed before. So a lower
-// revision proves that the cluster was rolled back.
+// ObserveQuorum is like [Conn.Observe], but for the response to a request that went through Raft.
+// sent is the request's [Moment]. etcd applies such a request after everything it has already
+// committed, so a revision lower than sent's proves a rollback, which is reported to
+// [Conn.OnDataLost].
 //
-// The term of a quorum never decreases, unless an operator restores the cluster. So a lower term
-// replaces the recorded one. But if the recorded term has changed since the request, the answer is
-// only late. The recorded term then stays, because the client must not trust a replaced leader
-// again.
+// A quorum's term decreases only if an operator restores the cluster, so a lower term replaces the
+// recorded one. The exception is when the recorded term has changed since the request was sent: the
+// response is then merely late, and lowering the term would make the client trust a deposed etcd
+// leader again.
 func (c *Conn) ObserveQuorum(sent Moment, h *pb.ResponseHeader) error {
 	if err := c.observeCluster(h.GetClusterId()); err != nil {
 		return err
@@ -127,12 +128,13 @@ func (c *Conn) ObserveQuorum(sent Moment, h *pb.ResponseHeader) error {
 	return nil
 }
 
-// maxCheck is how long the answer to CheckHistory may take.
+// historyCheckTimeout bounds the request that [Moment.CheckHistory] sends.
 const historyCheckTimeout = time.Minute
 
-// CheckHistory must be called with the header of an answer that did not go through Raft. If the
-// member lacks a revision that was known to be committed at m, it may only lag behind. Or the
-// cluster was rolled back. CheckHistory then asks a quorum, in the background.
+// CheckHistory must be called with the header of a response that did not go through Raft. If the
+// response lacks a revision that was known to be committed at m, either the member is lagging or
+// the cluster was rolled back. To find out which, CheckHistory sends a request through Raft in the
+// background, unless one is already in flight.
 func (m Moment) CheckHistory(h *pb.ResponseHeader) {
 	c := m.conn
 	if !m.Lags(h) || !c.history.checking.CompareAndSwap(false, true) {
@@ -146,6 +148,6 @@ func (m Moment) CheckHistory(h *pb.ResponseHeader) {
 	})
 }
 
-// emptyTxn changes nothing. A nested transaction goes through Raft, and an empty one needs no right
-// to any key.
+// emptyTxn goes through Raft because it contains a nested transaction. It changes nothing, and
+// needs no permission on any key.
 var emptyTxn = &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}}}

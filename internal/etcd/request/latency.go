@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// The bounds of the time before a hedged request.
+// Bounds on the delay before a hedge.
 const (
 	minDelay = 25 * time.Millisecond
 	maxDelay = time.Minute
@@ -23,63 +23,67 @@ type responseTracker struct {
 	lastErr      error         // most recent transient error since lastResponse
 }
 
-// Responded records that etcd has just answered.
+// Responded records that etcd has just responded.
 func (r *responseTracker) Responded() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lastResponse, r.lastErr = time.Now(), nil
 }
 
-// Failed records a transient error of etcd.
+// Failed records a transient error for [Conn.LastErr].
 func (r *responseTracker) Failed(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lastErr = err
 }
 
-// learn updates the latency after a response. delay is what Delay returned when the request was
-// sent, and the response counts for at most four times that. Without this bound, the requests that
-// waited out an election would postpone all later hedges beyond their deadlines.
+// learn updates the latency estimates with a response time. delay is what [Conn.Delay] returned
+// when the request was sent, and the moving average counts the response as at most four times that.
+// Without this cap, requests that waited out an election would postpone all later hedges beyond
+// their deadlines.
 func (r *responseTracker) learn(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	weight := time.Duration(4)
-	if r.latency == 0 { // a quarter of the first response would hedge the next request just as it returns
+	// With only a quarter of the first sample, the next request would be hedged just as its
+	// response arrives.
+	if r.latency == 0 {
 		weight = 2
 	}
 	r.latency += (min(took, 4*delay) - r.latency) / weight
 	if r.fastest == 0 || took < r.fastest {
 		r.fastest = took
 	}
-	r.fastest += (took - r.fastest) / 256 // so that it follows a network that has become slower
+	r.fastest += (took - r.fastest) / 256 // drifts upward, in case the network has become slower
 }
 
-// SinceResponse returns the time since the last answer.
+// SinceResponse returns the time since etcd last responded.
 func (r *responseTracker) SinceResponse() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return time.Since(r.lastResponse)
 }
 
-// LastErr returns the last transient error of etcd, or nil if etcd has answered since.
+// LastErr returns the most recent transient error, or nil if etcd has responded since.
 func (r *responseTracker) LastErr() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.lastErr
 }
 
-// Unresponsive reports whether etcd has answered nothing for much longer than an answer usually takes,
-// although a caller has waited for one since a moment.
+// Unresponsive reports whether etcd has sent no response for much longer than its usual latency.
+// since is when the caller began to wait; earlier time doesn't count.
 func (r *responseTracker) Unresponsive(since time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.lastResponse.After(since) {
 		since = r.lastResponse
 	}
-	return time.Since(since) > max(minDelay, 4*max(r.latency, r.fastest)) // after the first answers, latency is still too low
+	// The moving average starts out too low, so fastest serves as a floor.
+	return time.Since(since) > max(minDelay, 4*max(r.latency, r.fastest))
 }
 
-// Delay returns how long a request may stay unanswered before the client hedges it: four times the
+// Delay returns how long a request may go without a response before it is hedged: four times the
 // usual latency, and at least 25 ms.
 func (r *responseTracker) Delay() time.Duration {
 	r.mu.Lock()
@@ -87,8 +91,8 @@ func (r *responseTracker) Delay() time.Duration {
 	return max(minDelay, 4*r.latency)
 }
 
-// lateDelay returns the time before a late hedge. The first request gets twice as long, because it
-// may have to wait for the connection.
+// lateDelay returns the hedging delay for a request with [Limit.HedgeLate]. It is doubled until the
+// first response, because requests may still be waiting for the connection.
 func (r *responseTracker) lateDelay() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -98,8 +102,8 @@ func (r *responseTracker) lateDelay() time.Duration {
 	return minLateDelay
 }
 
-// Pipeline returns how many commits of etcd fit into the time that a request and its answer take on
-// the network. It assumes that a commit takes at least a millisecond.
+// Pipeline estimates how many etcd commits fit into one network round trip, assuming that a commit
+// takes at least a millisecond.
 func (r *responseTracker) Pipeline() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()

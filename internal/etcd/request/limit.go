@@ -5,32 +5,34 @@ import (
 	"time"
 )
 
-// Limit bounds a call: the call ends when Ctx is done or at Deadline.
+// A Limit bounds a call, which gives up when Ctx is done or Deadline passes. It also controls how
+// soon the call is hedged.
 type Limit struct {
 	Ctx      context.Context
 	Deadline time.Time
 
-	// Interval is the time before the first hedge of a request that costs a login. It is 0 for all
-	// other requests, which are hedged according to the usual latency, and update that.
+	// Interval is the delay before the first hedge of a request that costs a login. It is 0 for all
+	// other requests, whose hedging delay follows the usual latency and whose responses update it.
 	Interval time.Duration
 
-	// HedgeLate marks a request whose duplicate does harm: it fails, which etcd logs and its alerts
-	// count, or its response is large. Such a request is hedged only after a delay that a healthy
-	// cluster doesn't reach.
+	// HedgeLate marks a request that is harmful to duplicate: either the duplicate fails, which
+	// etcd logs and counts toward its alerts, or the response is large. Such a request is hedged
+	// only after a delay that a healthy cluster doesn't reach.
 	HedgeLate bool
 
-	// Patience is for a caller that waits until Ctx is done, as long as etcd answers. If its
-	// request has to wait for other requests, Deadline moves: it is Patience after the last answer
-	// of etcd, and later Patience after the request is sent.
+	// Patience is for a caller that will wait until Ctx is done, as long as etcd keeps responding.
+	// While its request is queued behind others, the deadline is extended to Patience after etcd's
+	// most recent response. Once the request is sent, it has Patience to complete.
 	Patience time.Duration
 }
 
-// Context returns a context that ends at the limit. At Deadline its cause is ErrNoAnswer.
+// Context returns a context that is done when the limit is reached. If Deadline passes first, its
+// cause is [ErrNoAnswer].
 func (l Limit) Context() (context.Context, context.CancelFunc) {
 	return context.WithDeadlineCause(l.Ctx, l.Deadline, ErrNoAnswer)
 }
 
-// Wait blocks until a or b is closed. It returns an error if the limit comes first.
+// Wait blocks until a or b is closed. It returns an error if the limit is reached first.
 func (l Limit) Wait(a, b <-chan struct{}) error {
 	ctx, cancel := l.Context()
 	defer cancel()
@@ -43,9 +45,9 @@ func (l Limit) Wait(a, b <-chan struct{}) error {
 	return nil
 }
 
-// Extension returns how much longer a caller may wait after Deadline. The result is positive if
-// etcd has answered any request of the client within Patience, or if the process stood still at
-// Deadline.
+// Extension returns how much longer a caller may wait now that Deadline has passed. The result is
+// positive if etcd has responded to any of c's requests within Patience, or if the process has just
+// resumed from a pause that began before Deadline.
 func (l Limit) Extension(c *Conn) time.Duration {
 	return max(l.Patience-c.SinceResponse(), c.pauses.extension(l.Deadline))
 }

@@ -9,20 +9,20 @@ import (
 	"go.etcd.io/etcd/client/v3/ordering"
 )
 
-// The types that NamespaceOf knows.
+// The KV implementations that [NamespaceOf] recognizes.
 var (
 	unwrapped   = reflect.TypeOf(clientv3.NewKVFromKVClient(nil, nil))
 	ordered     = reflect.TypeOf(ordering.NewKV(nil, nil))
 	inNamespace = reflect.TypeOf(namespace.NewKV(nil, ""))
 )
 
-// NamespaceOf returns the prefix that etcd's package namespace adds to the keys of an etcd client,
-// or "" without a namespace.
+// NamespaceOf returns the prefix that clientv3's namespace package adds to an etcd client's keys,
+// or "" if the client has no namespace.
 //
-// This package sends its requests over the connection of the etcd client. Wrappers around the
-// client's KV do not see these requests, so this package must add the prefix itself. It does not
-// need etcd's package ordering, because it reads from a quorum. It cannot do the work of other
-// wrappers, for which NamespaceOf returns an error.
+// Requests from this package use the etcd client's connection directly and bypass any wrappers
+// around its KV, so the caller must add the prefix itself. The ordering package's wrapper can be
+// bypassed safely, because reads go to a quorum. Any other wrapper can't be emulated, and makes
+// NamespaceOf return an error.
 func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 	for v := reflect.ValueOf(cli.KV); ; {
 		switch {
@@ -33,8 +33,8 @@ func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 				"call NewFromClient before you set the wrapper, and use WithPrefix if it adds a prefix", cli.KV)
 		}
 		if v.Type() == inNamespace {
-			// The wrapper has no method for its prefix. Keys begin with the prefix of the innermost
-			// namespace.
+			// The wrapper doesn't export its prefix. The innermost namespace's prefix comes first
+			// in a key.
 			pfx := v.Elem().FieldByName("pfx")
 			if pfx.Kind() != reflect.String {
 				return "", fmt.Errorf("locker: cannot read the namespace prefix of the etcd client (%T): pass the client without the namespace "+

@@ -6,22 +6,27 @@ import (
 )
 
 const (
-	// beat is how often a client notes that its process runs.
+	// pauseCheckInterval is how often the client notes that its process is running. A gap of more
+	// than twice this interval counts as a pause.
 	pauseCheckInterval = time.Second
 
-	// recovery is how long a client needs after a standstill to get answers from etcd again. It may
-	// have to notice that its connection is silent, and to open another one.
+	// pauseRecovery is how long the client needs after a pause to get responses from etcd again. It
+	// may have to detect an unresponsive connection and open a new one.
 	pauseRecovery = 3 * time.Second
 )
 
-// A standstill is a time in which the process did not run. An operator, a debugger or a CPU limit
-// may have frozen it, or the machine was suspended. When the process goes on, all deadlines seem to
-// have passed, although etcd had no time to answer.
+// A pauseDetector notices when the process was not running, because an operator, a debugger or a
+// CPU limit froze it, or because the machine was suspended. When the process resumes, its deadlines
+// appear to have passed although etcd had no chance to respond.
 type pauseDetector struct {
-	mu           sync.Mutex  // guards all below
-	timer        *time.Timer // calls last; nil after stop
-	seen         time.Time   // when the process was last seen running, without Go's monotonic clock, which stops with the machine
-	began, ended time.Time   // the last standstill; zero if there was none
+	mu    sync.Mutex  // guards the fields below
+	timer *time.Timer // calls last; nil after stop
+
+	// seen is when the process was last seen running. It has no monotonic reading, because Go's
+	// monotonic clock stops while the machine is suspended.
+	seen time.Time
+
+	began, ended time.Time // the most recent pause; zero if there was none
 }
 
 func (d *pauseDetector) start() {
@@ -38,7 +43,8 @@ func (d *pauseDetector) stop() {
 	d.timer = nil
 }
 
-// last returns the last standstill, which may end at this moment.
+// last notes that the process is running, and returns the most recent pause, which this very call
+// may have detected.
 func (d *pauseDetector) last() (began, ended time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -53,8 +59,8 @@ func (d *pauseDetector) last() (began, ended time.Time) {
 	return d.began, d.ended
 }
 
-// RecentPause returns how long the process stood still, if it has gone on so recently that a late
-// answer is no sign of a fault. Otherwise it returns 0.
+// RecentPause returns how long the process was paused, if it resumed so recently that a late
+// response doesn't indicate a fault. Otherwise it returns 0.
 func (c *Conn) RecentPause() time.Duration {
 	began, ended := c.pauses.last()
 	if time.Since(ended) >= pauseRecovery {
@@ -63,10 +69,9 @@ func (c *Conn) RecentPause() time.Duration {
 	return ended.Sub(began)
 }
 
-// extension returns how much longer a caller may wait after its deadline because the process stood
-// still then. The result is 0 or less if it did not. A standstill that began after the deadline
-// does not count, so a process that stands still again and again does not extend a call without
-// limit.
+// extension returns how much longer a caller may wait past its deadline to recover from a pause.
+// The result is not positive if there was no recent pause. A pause that began after the deadline
+// doesn't count, so that repeated pauses can't extend a call indefinitely.
 func (d *pauseDetector) extension(deadline time.Time) time.Duration {
 	began, ended := d.last()
 	if began.After(deadline) {

@@ -12,7 +12,7 @@ import (
 )
 
 const (
-	// maxStart is how long a new client waits for the probe of an unresponsive member, unless its
+	// verifyWait is how long a new client waits for an unresponsive member's probe, unless its
 	// other requests are slow too.
 	verifyWait = 500 * time.Millisecond
 
@@ -30,18 +30,26 @@ const (
 	noLease = 0
 )
 
-// probes is the state that rounds of probes share. A probe asks one endpoint which cluster it
-// belongs to; see [clusterIdentity].
+// probes holds the state of the requests that ask each endpoint which cluster it belongs to. They
+// are needed because the cluster IDs in ordinary responses are not enough to detect a second
+// cluster:
+//
+//   - Errors carry no ID, so a cluster that rejects the client's auth token would go unnoticed.
+//   - Clusters that were started with the same flags share an ID.
+//
+// The client therefore probes every endpoint before it uses its first lease, and again after a
+// member has rejected its auth token. Clusters that share an ID and reject each other's auth tokens
+// are not detected, because telling them apart takes repeated logins.
 type probes struct {
 	verifyOnce sync.Once       // starts the round for the first lease, and sets verified
 	verified   <-chan struct{} // closed when [Conn.Verify] no longer blocks
 	dialing    sync.Map        // endpoint -> chan struct{}, which is full while a probe dials it
 }
 
-// Verify must be called with each newly granted lease before it is used. The first call checks
-// that every endpoint knows the lease, and calls block until that check is done. An unresponsive
-// member delays them only briefly; its late response still counts. Verify returns the result of
-// Usable.
+// Verify must be called with each newly granted lease before it is used. The first call checks that
+// every endpoint knows the lease, and all calls block until that check is done. An unresponsive
+// member delays them only briefly, and its late response still counts. Verify returns the result of
+// [Conn.Usable], except that with a single endpoint it does nothing and returns nil.
 func (c *Conn) Verify(limit Limit, lease int64) error {
 	if len(c.Etcd.Endpoints()) < 2 {
 		return nil
@@ -63,8 +71,8 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 	return c.Usable()
 }
 
-// recheck compares the cluster IDs of all endpoints in the background, unless the client has just
-// done so.
+// recheck compares the cluster IDs of all endpoints in the background, at most once per
+// [probeInterval].
 func (c *Conn) recheck() {
 	if c.cluster.beginProbes(probeInterval) {
 		c.tasks.Go(func() { c.probeEndpoints(noLease) })
@@ -77,7 +85,8 @@ func (c *Conn) probeEndpoints(lease int64) {
 	ctx, cancel := context.WithTimeout(c.life, probeTimeout)
 	defer cancel()
 	endpoints := c.Etcd.Endpoints()
-	members := make([]*grpc.ClientConn, len(endpoints)) // gRPC doesn't let a request choose its member
+	// gRPC doesn't let a request choose its member, so each endpoint gets its own connection.
+	members := make([]*grpc.ClientConn, len(endpoints))
 	witnesses := make(chan *grpc.ClientConn, len(endpoints))
 	var probes sync.WaitGroup
 	for i, endpoint := range endpoints {
@@ -127,7 +136,8 @@ func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
 	}
 }
 
-// probe checks one member. If the member knows the lease, probe sends it to witnesses.
+// probe checks one member. If the member knows the lease, probe sends it to witnesses, so that
+// probes that miss the lease can ask it whether the lease is still alive.
 func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) {
 	header, missing, err := lookUp(ctx, member, lease)
 	if AuthTokenRejected(err) {
@@ -143,7 +153,8 @@ func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, 
 	}
 }
 
-// lookUp returns the header of a member's response, and whether the member doesn't know the lease.
+// lookUp asks a member about a lease. It returns the response header, and whether the lease is
+// unknown to the member. With [noLease], it only fetches a header.
 func lookUp(ctx context.Context, member *grpc.ClientConn, lease int64) (header *pb.ResponseHeader, missing bool, err error) {
 	if lease == noLease {
 		resp, err := withoutLogin(ctx, pb.NewKVClient(member).Txn, &pb.TxnRequest{})
@@ -168,7 +179,7 @@ func confirmMissing(ctx context.Context, member *grpc.ClientConn, lease int64, w
 	return caughtUp && missing() && isAlive(ctx, lease, witnesses) && missing()
 }
 
-// isAlive reports whether a member that has found a lease still finds it.
+// isAlive waits for a member that has found the lease, and reports whether it still finds it.
 func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) bool {
 	select {
 	case witness := <-witnesses:
@@ -180,17 +191,18 @@ func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) 
 	}
 }
 
-// headerOfRejection returns a header from a member that rejects the client's auth token, or nil. It
-// opens a watch, which is the only request that etcd rejects with a header.
+// headerOfRejection returns a response header from a member that rejects the client's auth token,
+// or nil. It opens a watch, which is the only request that etcd rejects with a header.
 //
-// That costs an etcd client without ShareAuthToken a login. While the client waits for one of two
-// clusters to disappear, it mostly skips the watch and assumes that both are still there.
+// Without [ShareAuthToken], opening the watch costs a login. While such a client waits for one of
+// two clusters to disappear, it therefore skips the watch if it has logged in within
+// [probeLoginInterval], and assumes that both clusters are still there.
 func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *pb.ResponseHeader {
 	if c.LogsInPerStream() && c.cluster.err() != nil && c.authTokens.perStream.loggedInSince(time.Now().Add(-probeLoginInterval)) {
 		c.cluster.restartCountdown()
 		return nil
 	}
-	stream, err := pb.NewWatchClient(member).Watch(ctx) // closing member ends it
+	stream, err := pb.NewWatchClient(member).Watch(ctx) // closed along with member
 	if err != nil {
 		return nil
 	}

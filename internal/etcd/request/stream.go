@@ -12,11 +12,11 @@ import (
 // A Stream is a gRPC stream to one member.
 type Stream[T any] struct {
 	Client T
-	Member string // the address
+	Member string // the member's address
 	Cancel context.CancelFunc
 
-	// DropAuthToken must be called if etcd has refused the token of the stream. The next stream then
-	// gets another token, unless this one was new.
+	// DropAuthToken must be called if etcd rejects the stream's auth token. The next stream then
+	// gets a new auth token, unless the rejected one had only just been issued.
 	DropAuthToken func()
 }
 
@@ -24,13 +24,13 @@ type Stream[T any] struct {
 type Opener[T interface{ Context() context.Context }] struct {
 	open func(context.Context) (T, error)
 
-	// If the etcd client logs in for each stream, one that was opened stays here until Open returns
-	// it.
+	// If every stream costs a login, streams are opened through sharedLogin, which keeps each one
+	// until a call to Open claims it.
 	sharedLogin[*Stream[T]]
 }
 
-// Open opens a stream, if possible to another member than avoid. ctx bounds only the opening. The
-// stream lasts until life is done or the caller calls Cancel.
+// Open opens a stream, if possible to a member other than avoid. ctx bounds only the opening: the
+// stream stays open until life is done or the caller calls Cancel.
 func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], error) {
 	began := time.Now()
 	for o.conn.LogsInPerStream() {
@@ -38,7 +38,9 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 		if err != nil {
 			return nil, err
 		}
-		// The caller gets a new stream even if it has ended, because only the caller pauses then.
+		// Skip a stream that was closed while it waited to be claimed. One that was opened during
+		// this call is returned even if it is closed, because only the caller backs off before
+		// trying again.
 		if s := r.value; o.forget(r) && (s.Client.Context().Err() == nil || !r.receivedAt.Before(began)) {
 			cancel := s.Cancel
 			stop := context.AfterFunc(life, cancel)
@@ -52,10 +54,10 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 	return o.openAnother(ctx, life, avoid, 2*o.conn.Members()-1)
 }
 
-// get returns a stream for which the etcd client has logged in. The next call of Open gets the same
-// one.
+// get opens a stream through [sharedLogin], or returns the one that is waiting there. It doesn't
+// claim the stream, which remains available to the next call to [Opener.Open].
 func (o *Opener[T]) get(ctx context.Context, avoid string) (*loginResult[*Stream[T]], error) {
-	var opened atomic.Bool // by one of several attempts
+	var opened atomic.Bool // only the first attempt that succeeds keeps its stream
 	return o.sharedLogin.get(ctx, func(ctx context.Context) (*Stream[T], error) {
 		s, err := o.openAnother(ctx, o.conn.life, avoid, 2)
 		if err == nil && !opened.CompareAndSwap(false, true) {
@@ -69,9 +71,9 @@ func (o *Opener[T]) get(ctx context.Context, avoid string) (*loginResult[*Stream
 	})
 }
 
-// openAnother opens streams until one reaches another member than avoid, or until the last attempt.
-// gRPC chooses the members in turn, but all requests of the client take part. So two streams in a
-// row may reach the same silent member.
+// openAnother opens streams until one reaches a member other than avoid, or attempts run out, in
+// which case it returns the last one. gRPC picks members round-robin, but all the client's requests
+// take turns, so two streams in a row may reach the same unresponsive member.
 func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempts int) (*Stream[T], error) {
 	life = clientv3.WithRequireLeader(life)
 	for ; ; attempts-- {
