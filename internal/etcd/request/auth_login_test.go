@@ -34,8 +34,8 @@ func TestShareAuthToken_OneRequestForAll(t *testing.T) {
 	})
 }
 
-// The member that got the request for a token is silent. gRPC chooses it again for one of the two
-// requests that follow, and the other one is answered.
+// The login goes to an unresponsive member. The hedge is a pair, of which one reaches that member
+// again and the other gets a response.
 func TestShareAuthToken_UnresponsiveMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)
@@ -74,7 +74,8 @@ func TestShareAuthToken_Backoff(t *testing.T) {
 	}
 }
 
-// Logins and grants take seconds, but reads are fast. Expired tokens still cost only one login.
+// Logins and grants take seconds, but reads are fast. An expired auth token still costs only one
+// login.
 func TestShareAuthToken_SlowWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -96,7 +97,8 @@ func TestShareAuthToken_SlowWrites(t *testing.T) {
 	})
 }
 
-// A second request would only cost the member more time.
+// With a single member, a login is not hedged before loginTimeout, because a duplicate would only
+// add to the member's load.
 func TestShareAuthToken_OneSlowMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)
@@ -129,8 +131,8 @@ func TestShareAuthToken_BacksOffIfThePasswordIsWrong(t *testing.T) {
 	})
 }
 
-// While authentication is off, etcd's client requests a token for each stream. That must not delay
-// the first token after an operator has turned authentication on.
+// While authentication is disabled, clientv3 tries to log in for every stream. Those failures must
+// not delay the first login after an operator enables it.
 func TestShareAuthToken_AuthenticationIsTurnedOn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Etcd has refused the token of an etcd client without ShareAuthToken, and is silent. Each request
-// waits for the login until its own limit.
+// etcd has rejected the auth token of a client without ShareAuthToken, and is now unresponsive.
+// Each request waits for the login until its own deadline.
 func TestLogin_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
@@ -31,8 +31,8 @@ func TestLogin_UnresponsiveEtcd(t *testing.T) {
 	})
 }
 
-// An etcd client without ShareAuthToken logs in once after etcd has refused its token, however many
-// requests need another one.
+// A client without ShareAuthToken logs in once after etcd rejects its auth token, however many
+// requests need the new one.
 func TestLogin_OnceForAllRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -56,8 +56,8 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 	})
 }
 
-// Etcd has refused the token of an etcd client without ShareAuthToken. It is busy with logins, so the
-// next one takes five seconds. Each attempt of the request requests a token of its own.
+// etcd rejects the auth token of a client without ShareAuthToken, and is so busy that a login takes
+// five seconds. The request's hedges must not each cause a login.
 func TestLogin_SlowAfterARejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -71,7 +71,8 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 	})
 }
 
-// The list of users is the first request after a restart of etcd, which is busy with logins.
+// UserList also costs only one login if it is the first request after etcd restarts and logins are
+// slow.
 func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -90,7 +91,7 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 	})
 }
 
-// Requests wait for a login. That must not postpone later hedged requests.
+// Time that requests spend waiting for a login must not postpone later hedges.
 func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/simnet"
 )
 
-// awaitLogins returns the time of a login, after so many.
+// awaitLogins blocks until the network has seen the given number of logins, and returns the time.
 func awaitLogins(network *simnet.Network, number int) time.Time {
 	for network.Logins() < number {
 		time.Sleep(ms)
@@ -21,9 +21,9 @@ func awaitLogins(network *simnet.Network, number int) time.Time {
 	return time.Now()
 }
 
-// A cluster that was restored from a backup does not answer requests with a login token from
-// before. The client logs in once, and the program's own requests on the same etcd client succeed,
-// too. After another restore, the client waits for a TTL before it logs in again.
+// A restored cluster ignores requests that carry an earlier auth token. The client logs in once,
+// which also fixes the program's own requests on the same etcd client. After another restore, the
+// next login comes at least a TTL after the previous one.
 func TestDeadAuthToken_AfterARestore(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
@@ -32,11 +32,11 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 				backup := cluster.Snapshot()
 				conn := newUserConn(t, network, interceptors...)
 				require.NoError(t, conn.read(time.Second))
-				var last time.Time // of a login
+				var last time.Time // when the previous login happened
 				for range 10 {
 					logins := network.Logins()
 					cluster.Restore(backup)
-					conn.Failed(errStaleRead) // the connections have ended
+					conn.Failed(errStaleRead) // a restore breaks the connections
 					require.ErrorIs(t, conn.read(time.Second), ErrNoAnswer)
 					reading := make(chan bool)
 					go func() {
@@ -57,8 +57,8 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 	}
 }
 
-// Without ShareAuthToken, all requests wait for a login after an error, and the login waits with the
-// dead token. The client logs in again when it has replaced that token.
+// A client without ShareAuthToken also replaces a dead auth token promptly if there is only one
+// member, although its logins are then hedged only after loginTimeout.
 func TestDeadAuthToken_SingleMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
@@ -67,7 +67,7 @@ func TestDeadAuthToken_SingleMember(t *testing.T) {
 		conn.Members = func() int { return 1 }
 		require.NoError(t, conn.read(time.Second))
 		cluster.Restore(backup)
-		conn.Failed(errStaleRead) // the connections have ended
+		conn.Failed(errStaleRead) // a restore breaks the connections
 		restored := time.Now()
 		for conn.read(5*time.Second) != nil {
 		}
@@ -75,8 +75,7 @@ func TestDeadAuthToken_SingleMember(t *testing.T) {
 	})
 }
 
-// Logins cost etcd much time, so the clients of a restored cluster do not log in at the same
-// moment.
+// Logins are expensive for etcd, so the clients of a restored cluster spread them out.
 func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -98,7 +97,7 @@ func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 	})
 }
 
-// If no request is answered, the login token may be good.
+// If etcd responds to no request at all, there is no reason to blame the auth token.
 func TestDeadAuthToken_NoLoginWhileEtcdIsUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)

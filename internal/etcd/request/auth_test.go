@@ -20,20 +20,19 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-// tokenServer answers each request for a token after a second, with another token each time. It
-// accepts only the last one.
+// A loginServer responds to each login after a second, with a new auth token each time.
 type loginServer struct {
 	conn        *Conn
-	ignoreFirst int // the number of first requests that get no answer
+	ignoreFirst int // how many initial logins hang
 	requests    atomic.Int64
-	err         error // returned instead of a token
+	err         error // if set, logins fail with this error
 }
 
 func newLoginServer(t *testing.T) *loginServer {
 	return &loginServer{conn: NewConn(clientv3.NewCtxClient(t.Context()))}
 }
 
-// token requests a token as etcd's client does within a request of the Conn.
+// logIn requests an auth token, as clientv3 does during one of the Conn's requests.
 func (s *loginServer) logIn(ctx context.Context) (string, error) {
 	resp := &pb.AuthenticateResponse{}
 	inner := func(ctx context.Context, _ string, _, reply any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
@@ -48,13 +47,15 @@ func (s *loginServer) logIn(ctx context.Context) (string, error) {
 		return s.err
 	}
 	twice := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
-		return ShareAuthToken(ctx, method, req, reply, cc, inner, opts...) // a program may add the options of locker.Config to those of NewFromConfig
+		// The interceptor runs twice if a program passes the result of locker.Config to
+		// NewFromConfig.
+		return ShareAuthToken(ctx, method, req, reply, cc, inner, opts...)
 	}
 	err := ShareAuthToken(s.conn.authTokens.mark(ctx), "Authenticate", &pb.AuthenticateRequest{}, resp, nil, twice)
 	return resp.Token, err
 }
 
-// refuse is a request whose token etcd refuses.
+// reject sends a request whose auth token etcd rejects.
 func (s *loginServer) reject(ctx context.Context) { s.rejectAfter(ctx, 0) }
 
 func (s *loginServer) rejectAfter(ctx context.Context, d time.Duration) {
@@ -64,7 +65,7 @@ func (s *loginServer) rejectAfter(ctx context.Context, d time.Duration) {
 	})
 }
 
-// deny is a request whose user has no right. meanwhile is called before etcd answers.
+// deny sends a request that the user lacks permission for. It calls meanwhile before etcd responds.
 func (s *loginServer) deny(ctx context.Context, meanwhile func()) error {
 	return rpctypes.Error(ShareAuthToken(s.conn.authTokens.mark(ctx), "Txn", nil, nil, nil, func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		meanwhile()
@@ -81,7 +82,7 @@ func TestShareAuthToken_ReplacedAfterARejection(t *testing.T) {
 				require.NoError(t, err)
 				require.Equal(t, want, authToken)
 			}
-			s.reject(t.Context()) // by a member that does not know the new token yet
+			s.reject(t.Context()) // by a member that doesn't know the new auth token yet
 			authToken, err := s.logIn(t.Context())
 			require.NoError(t, err)
 			require.Equal(t, want, authToken)
@@ -91,8 +92,8 @@ func TestShareAuthToken_ReplacedAfterARejection(t *testing.T) {
 	})
 }
 
-// A client has a password, and a certificate whose user has no rights. A refusal that it gets
-// without a token makes etcd's client request one.
+// The client has a password, and a certificate whose user has no permissions. If etcd denies a
+// request that carried no auth token, clientv3 must be made to log in.
 func TestShareAuthToken_UserOfTheCertificate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)
@@ -109,8 +110,8 @@ func TestShareAuthToken_UserOfTheCertificate(t *testing.T) {
 	})
 }
 
-// Etcd restarts just after a login, and all members refuse the new token. The client sends a
-// request only a few times before it logs in again.
+// etcd restarts just after a login, so all members reject the new auth token. The client retries
+// the request only a few times before it logs in again.
 func TestShareAuthToken_RejectedDuringGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -134,8 +135,8 @@ func TestShareAuthToken_RejectedDuringGracePeriod(t *testing.T) {
 	})
 }
 
-// Etcd 3.4.13 refuses even a login because of the last token. The answer without a token makes
-// etcd's client forget that one, and the next login succeeds.
+// etcd 3.4.13 rejects even a login if it carries an invalid auth token. Returning an empty auth
+// token makes clientv3 drop the old one, so that the next login succeeds.
 func TestShareAuthToken_RejectedLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)
@@ -150,7 +151,7 @@ func TestShareAuthToken_RejectedLogin(t *testing.T) {
 	})
 }
 
-// A request is refused late. Its token was replaced meanwhile, and the new one stays.
+// A rejection that arrives after the auth token has been replaced must not discard the new one.
 func TestShareAuthToken_LateRejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)
@@ -170,7 +171,7 @@ func TestShareAuthToken_LateRejection(t *testing.T) {
 	})
 }
 
-// A program may check the password of a user by a request of its own. No earlier answer may count.
+// A program may send its own login to check a user's password, and must not get a cached response.
 func TestShareAuthToken_LeavesOtherRequestsAlone(t *testing.T) {
 	calls := 0
 	for range 2 {
@@ -183,9 +184,9 @@ func TestShareAuthToken_LeavesOtherRequestsAlone(t *testing.T) {
 	require.Equal(t, 2, calls)
 }
 
-// A client has a password, and a certificate of another user. Etcd has forgotten the token, and the
-// request that gets the next one from it is given up. Etcd denies no later request, although
-// version 3.5 of its client has no token then.
+// The client has a password, and a certificate for another user. Its auth token expires, and the
+// request that triggers the next login is canceled, which leaves clientv3 3.5 without an auth
+// token. Later requests must still succeed.
 func TestCertificateOfAnotherUser(t *testing.T) {
 	cluster := memetcd.New(memetcd.Config{})
 	defer cluster.Close()
@@ -193,7 +194,7 @@ func TestCertificateOfAnotherUser(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer cluster.Leader().Serve(listener)()
-	var slow atomic.Bool // whether logins wait
+	var slow atomic.Bool // makes the next login wait for proceed
 	arrived, proceed, responded := make(chan struct{}, 1), make(chan struct{}), make(chan struct{}, 1)
 	server := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 		if _, ok := reply.(*pb.AuthenticateResponse); ok && slow.Swap(false) {

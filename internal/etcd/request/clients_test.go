@@ -15,7 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// cancellingProxy answers the first transaction with an error, although etcd has applied it.
+// cancelingProxy fails the first transaction with the given code, as a proxy might after etcd has
+// applied it.
 type cancelingProxy struct {
 	pb.UnimplementedKVServer
 	code codes.Code
@@ -29,7 +30,7 @@ func (p *cancelingProxy) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, 
 	return &pb.TxnResponse{Header: &pb.ResponseHeader{Revision: 1}}, nil
 }
 
-// The client of etcd resends some transactions without notice to its caller.
+// clientv3 silently resends some transactions, which must show up in Result.Pending.
 func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
 	for code, pending := range map[codes.Code]bool{codes.Canceled: true, codes.DeadlineExceeded: true, codes.Unavailable: true, codes.OK: false} {
 		t.Run(code.String(), func(t *testing.T) {

@@ -31,8 +31,8 @@ func TestObserve_SecondClusterFailsAllRequests(t *testing.T) {
 	require.False(t, r.Pending)
 }
 
-// An operator may replace the cluster by a backup. If etcd was down for a TTL, the client uses the
-// new cluster.
+// An operator may replace the cluster with a backup. If etcd was down for a TTL, the client accepts
+// the new cluster.
 func TestObserve_AnotherClusterAfterATTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
@@ -113,8 +113,8 @@ func TestSettle_BothClustersRespond(t *testing.T) {
 	})
 }
 
-// After answers of two clusters, the client accepts one of them when the other one has not answered
-// for a TTL, although the client has asked it all the time.
+// After two clusters have responded, the client accepts one of them once the other has missed every
+// probe for a TTL.
 func TestSettle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)
@@ -141,7 +141,7 @@ func TestSettle(t *testing.T) {
 		settle(1, "a", "b")
 		require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
 		settle(100, "a", "b")
-		settle(8, "b") // the seconds in which it stops and starts count, too
+		settle(8, "b") // the seconds in which "b" stops and starts count too
 		settle(100)
 		settle(1, "b")
 		settle(1, "a", "b")
@@ -157,7 +157,7 @@ func TestSettle(t *testing.T) {
 	})
 }
 
-// The client accepts a cluster when the other one has been silent for a TTL, and not a second
+// The client accepts a cluster once the other has been unresponsive for a TTL, and not a second
 // earlier.
 func TestSettle_AfterATTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -182,8 +182,8 @@ func TestSettle_AfterATTL(t *testing.T) {
 	})
 }
 
-// Both clusters answer, but the process stands still for longer than a TTL. It has asked neither of
-// them meanwhile.
+// Both clusters respond, but the process is paused for longer than a TTL. That time must not count,
+// because the client probed neither cluster during it.
 func TestSettle_AfterAProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
@@ -198,7 +198,7 @@ func TestSettle_AfterAProcessPause(t *testing.T) {
 	})
 }
 
-// The client needs more than a second for a connection.
+// Settle works even if connecting takes longer than the interval between probes.
 func TestSettle_FarFromEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)

@@ -39,7 +39,7 @@ func TestClassify_KnowsTheErrorsOfEtcd(t *testing.T) {
 		},
 		{true, true}: {
 			rpctypes.ErrNoLeader, rpctypes.ErrTooManyRequests, status.Error(codes.Unknown, "etcdserver: too many requests"),
-			// The code of a learner's error depends on the version of etcd.
+			// The status code of a learner's error varies with the etcd version.
 			status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner"),
 			status.Error(codes.Unavailable, "etcdserver: rpc not supported for learner"),
 			errors.New("etcdserver: no leader"), rpctypes.ErrNotCapable,

@@ -41,8 +41,8 @@ func TestObserveQuorum_LowersTheTermOnlyAfterARestore(t *testing.T) {
 	}
 }
 
-// heldAnswers is an etcd that answers each request when the test says so, with a revision from the
-// test.
+// manualEtcd is a fake etcd that blocks each request until the test supplies the response's
+// revision.
 type manualEtcd struct {
 	pb.KVClient
 	pb.LeaseClient
@@ -63,7 +63,7 @@ func (a manualEtcd) LeaseGrant(context.Context, *pb.LeaseGrantRequest, ...grpc.C
 	return &pb.LeaseGrantResponse{Header: a.header()}, nil
 }
 
-// heldConn is a Conn on heldAnswers. It collects the errors of OnDataLost.
+// A manualConn is a Conn to a [manualEtcd]. It collects the errors passed to OnDataLost.
 type manualConn struct {
 	*Conn
 	t    *testing.T
@@ -78,8 +78,8 @@ func newManualConn(t *testing.T) *manualConn {
 	return c
 }
 
-// send starts a request. answer answers it with a revision, and so all that follow from it. It
-// returns when the request has ended.
+// send starts a request. The returned function responds to it, and to any follow-up requests, with
+// the given revision, and blocks until the request has returned.
 func (c *manualConn) send(request func()) (respond func(revision int64)) {
 	done := make(chan struct{})
 	go func() {
@@ -198,7 +198,7 @@ func TestMoment_CommittedCountsUntilARollback(t *testing.T) {
 	require.Len(t, conn.lost, 1)
 }
 
-// silentEtcd counts transactions, and answers none.
+// unresponsiveEtcd counts transactions and never responds.
 type unresponsiveEtcd struct {
 	pb.KVClient
 	txns atomic.Int64
@@ -210,8 +210,8 @@ func (s *unresponsiveEtcd) Txn(ctx context.Context, _ *pb.TxnRequest, _ ...grpc.
 	return nil, ctx.Err()
 }
 
-// A client may renew thousands of leases. If all answers show old data, the client sends one
-// request, and another one if the first has got no answer in a minute.
+// A client may renew thousands of leases. Even if every response is stale, it sends only one check,
+// and sends another only after the first has timed out.
 func TestCheckHistory_OneRequestAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn, etcd := newConn(t), &unresponsiveEtcd{}

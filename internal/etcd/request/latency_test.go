@@ -43,8 +43,8 @@ func TestDelay_AfterAnElection(t *testing.T) {
 	})
 }
 
-// An answer takes 30 ms. As soon as a client has the first one, it does not take a pause of twice
-// that time for silence.
+// Responses take 30 ms. Even with only one sample, a gap of twice that doesn't count as
+// unresponsive.
 func TestUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)

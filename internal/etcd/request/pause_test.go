@@ -11,20 +11,21 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// freeze makes it look as if the process stood still for d until now. In virtual time, timers
-// cannot be late.
+// freeze simulates a process pause that ends now. A real one is impossible in virtual time, where
+// timers are never late.
 func (d *pauseDetector) freeze(pause time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.seen = time.Now().Add(-pause)
 }
 
-// The process stands still until the deadline of a request. Etcd answers the next one.
+// The process is paused until the request's deadline, so Do must give etcd another chance to
+// respond.
 func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 	for name, c := range map[string]struct {
 		pause    time.Duration
 		cancel   bool // the caller gives up
-		responds bool // etcd answers when the process goes on
+		responds bool // etcd responds once the process resumes
 		took     time.Duration
 		err      error
 	}{
@@ -81,8 +82,8 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 	})
 }
 
-// Etcd is silent, and the process stands still again and again. Only the standstill at the deadline
-// extends the call.
+// etcd is unresponsive, and the process is paused repeatedly. Only the pause that spans the
+// deadline extends the call.
 func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn, start := newConn(t), time.Now()

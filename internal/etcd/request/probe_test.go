@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Two clusters have the same user. Each one refuses the login tokens of the other, and no refusal
-// has the ID of a cluster.
+// Two clusters have the same user. Each rejects the other's auth tokens, and the rejections carry
+// no cluster ID.
 func TestDo_FindsASecondClusterThatRejectsTheAuthToken(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {

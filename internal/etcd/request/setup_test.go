@@ -26,12 +26,13 @@ func within(d time.Duration) Limit {
 
 func newConn(t *testing.T) *Conn { return NewConn(clientv3.NewCtxClient(t.Context())) }
 
+// never is a send function that hangs until its context is done.
 func never[T any](ctx context.Context) (t T, err error) {
 	<-ctx.Done()
 	return t, ctx.Err()
 }
 
-// read is a request with the login token.
+// read sends a harmless request that needs a valid auth token.
 func (c *Conn) read(limit time.Duration) error {
 	return Do(within(limit), c, func(ctx context.Context) (*pb.TxnResponse, error) { return c.KV.Txn(ctx, emptyTxn) }).Err
 }
@@ -51,7 +52,7 @@ func (c *Conn) start() error {
 
 const password = "secret"
 
-// addRoot turns on authentication, with the user root.
+// addRoot adds the user root and enables authentication.
 func addRoot(t *testing.T, leader *memetcd.Member) {
 	_, err := leader.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: password})
 	require.NoError(t, err)
@@ -61,11 +62,12 @@ func addRoot(t *testing.T, leader *memetcd.Member) {
 	require.NoError(t, err)
 }
 
-// newSecuredNetwork returns a network to a cluster with authentication, whose user is root.
+// newSecuredNetwork returns a cluster with authentication enabled and a root user, and a simulated
+// network that connects to it.
 func newSecuredNetwork(t *testing.T, members int) (*memetcd.Cluster, *simnet.Network) {
 	cluster := memetcd.New(memetcd.Config{Members: members})
 	t.Cleanup(func() {
-		time.Sleep(time.Hour) // meanwhile, all messages of the closed clients arrive
+		time.Sleep(time.Hour) // lets messages from closed clients drain
 		cluster.Close()
 	})
 	addRoot(t, cluster.Leader())
@@ -74,7 +76,8 @@ func newSecuredNetwork(t *testing.T, members int) (*memetcd.Cluster, *simnet.Net
 	return cluster, network
 }
 
-// newUserConn returns a Conn of the user. before are the interceptors of the etcd client.
+// newUserConn returns a Conn that is logged in as root. The interceptors in before run ahead of the
+// simulated network.
 func newUserConn(t *testing.T, network *simnet.Network, before ...grpc.UnaryClientInterceptor) *Conn {
 	options := append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(before...)}, network.Link("client", ms).DialOptions()...)
 	etcd, err := clientv3.New(clientv3.Config{
@@ -91,18 +94,18 @@ func newUserConn(t *testing.T, network *simnet.Network, before ...grpc.UnaryClie
 	return conn
 }
 
-// endpoints are the servers that a client can connect to, by their names. A test may start and stop
-// them.
+// endpoints is a set of named servers that a client can connect to, and that a test can start and
+// stop.
 type endpoints struct {
 	t       *testing.T
-	servers sync.Map // a pipeListener for each name
+	servers sync.Map // name -> pipeListener
 	stop    map[string]func()
-	delay   time.Duration // of each connection
+	delay   time.Duration // how long it takes to connect
 }
 
 func newEndpoints(t *testing.T) *endpoints { return &endpoints{t: t, stop: map[string]func(){}} }
 
-// newCluster returns a cluster with authentication, whose user is root.
+// newCluster returns a cluster with authentication enabled and a root user.
 func (e *endpoints) newCluster(id uint64) *memetcd.Cluster {
 	cluster := memetcd.New(memetcd.Config{ID: id, Members: 2})
 	e.t.Cleanup(cluster.Close)
@@ -110,7 +113,8 @@ func (e *endpoints) newCluster(id uint64) *memetcd.Cluster {
 	return cluster
 }
 
-// start has a member of a cluster answer at an endpoint. Each endpoint has a member of its own.
+// start serves a member of cluster at the named endpoint: the first member at "a", the second at
+// "b".
 func (e *endpoints) start(name string, cluster *memetcd.Cluster) {
 	e.serve(name, cluster.Members()[name[0]-'a'])
 }
@@ -128,7 +132,7 @@ func (e *endpoints) end(name string) {
 	delete(e.stop, name)
 }
 
-// newConn returns a Conn of the user root that uses the endpoints a and b.
+// newConn returns a Conn that is logged in as root and uses the endpoints "a" and "b".
 func (e *endpoints) newConn(interceptors ...grpc.UnaryClientInterceptor) *Conn {
 	return e.newConnWith(grpc.WithChainUnaryInterceptor(interceptors...))
 }
@@ -165,7 +169,7 @@ func (e *endpoints) openCluster() *memetcd.Cluster {
 	return cluster
 }
 
-// A pipeListener accepts connections within a bubble of synctest.
+// A pipeListener is an in-memory listener that works inside a synctest bubble.
 type pipeListener struct {
 	conns  chan net.Conn
 	closed context.Context

@@ -29,7 +29,7 @@ func TestOpener_AvoidsAMember(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		members int
-		chosen  []string // by gRPC, in this order; the empty member refuses the stream
+		chosen  []string // the members that gRPC picks, in order; "" rejects the stream
 		ctx     context.Context
 		want    string
 		opened  int
@@ -71,14 +71,14 @@ func TestOpener_AvoidsAMember(t *testing.T) {
 	}
 }
 
-// The etcd client logs in for each stream. A stream whose caller has given up is for the next one,
-// unless it has ended. No two callers get the same.
+// When every stream costs a login, a stream whose caller has given up goes to the next caller,
+// unless it has been closed meanwhile. No two callers get the same stream.
 func TestOpener_OneLoginForEachStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		defer conn.Close()
 		conn.Etcd.Username = "user"
-		var opened []context.CancelFunc // ends the stream
+		var opened []context.CancelFunc // each closes one stream
 		closeImmediately := false
 		opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
 			time.Sleep(time.Second)
@@ -95,7 +95,7 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 			_, err := opener.Open(ctx, t.Context(), "a")
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			time.Sleep(time.Minute)
-			synctest.Wait() // the stream is there
+			synctest.Wait() // the stream is now open
 		}
 		open := func() *Stream[fakeStream] {
 			s, err := opener.Open(t.Context(), t.Context(), "a")
@@ -124,7 +124,7 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 			s.Cancel()
 		}
 
-		closeImmediately = true // as a member without a leader does
+		closeImmediately = true // as a member without an etcd leader does
 		open()
 		require.Len(t, opened, 9, "Open should return the closed stream, so that the caller backs off")
 	})
@@ -147,7 +147,8 @@ func TestOpener_AvoidsAMemberDespiteTheLogin(t *testing.T) {
 	require.Equal(t, "b", s.Member)
 }
 
-// Etcd sends many changes together if it was busy. gRPC refuses answers above 4 MiB by default.
+// After a busy period, etcd sends many events in one response, which can exceed gRPC's default
+// limit of 4 MiB.
 func TestOpener_LargeResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEndpoints(t)
