@@ -18,7 +18,7 @@ type history struct {
 	mu       sync.Mutex // guards the fields below
 	term     uint64     // highest Raft term seen since the last restore
 	revision int64      // highest revision known to be committed since the last restore
-	restores int        // counts rollbacks and resets, so that a Moment from before one can be ignored
+	restores int        // counts rollbacks and resets, so that earlier Moments can be ignored
 }
 
 // reset forgets the term and revision, so that the client trusts those of another cluster.
