@@ -3,11 +3,79 @@ package locker
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"os"
+	"strings"
 	"time"
 
 	"github.com/PumpkinSeed/locker/internal/holds"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
+
+// Stats is a snapshot of a client's health and metrics, as returned by [Client.Stats]. Counters are
+// cumulative and never decrease. Semaphore slots count as locks throughout.
+type Stats struct {
+	// Err is nil if the client is healthy, as far as it knows. Otherwise it is the reason the
+	// client cannot acquire locks right now. In JSON, it is encoded as its message.
+	Err error
+
+	// Remaining is how long the client will keep its locks if etcd stops responding now.
+	Remaining time.Duration
+
+	// Current locks and waiters. A goroutine with a queue entry counts in both Waiting and Queued,
+	// so don't add the two.
+	Held    int // locks that the client holds
+	Waiting int // goroutines waiting for a lock
+	Queued  int // the client's entries in wait queues in etcd
+
+	// Lock counters.
+	Acquired  int64         // locks acquired
+	Refused   int64         // calls that did not acquire a lock, for any reason
+	Released  int64         // locks released or detached
+	LostLease int64         // locks lost because their lease was revoked or not renewed in time
+	LostKey   int64         // locks lost because their key was deleted or overwritten
+	WaitTime  time.Duration // total time spent waiting in calls such as LockWait and Do
+
+	// Lease status.
+	Sessions     int           // number of live leases
+	LastRenewal  time.Time     // when etcd last acknowledged a keepalive; zero if it never has
+	RenewalDelay time.Duration // round-trip time of that keepalive
+
+	// Request counters.
+	Requests     int64 // requests sent to etcd: transactions, lease grants and keepalives
+	Hedges       int64 // the subset of Requests sent because an earlier attempt was still pending
+	Transactions int64 // transactions, each counted once however often it was sent
+	Operations   int64 // lock operations in those transactions
+
+	// Watch status. All Watch and Follow calls for the same lock share one watch.
+	Watches      int   // open etcd watches
+	StreamsMoved int64 // times the watches moved to a new stream because theirs hung or broke
+
+	EventsMissed int64 // events dropped because the WithObserver callback was too slow
+}
+
+// Stats returns the client's current health and metrics. It does not block or contact etcd. For the
+// zero Client, [Stats.Err] is [ErrClosed] and all other fields are zero.
+func (c Client) Stats() Stats {
+	if c.client == nil {
+		return Stats{Err: ErrClosed}
+	}
+	s := c.core.Stats()
+	remaining, err := c.core.Health()
+	if err != nil && err != ErrClosed {
+		err = &callError{err: err} // for encoding/json
+	}
+	return Stats{
+		Err: err, Remaining: remaining,
+		Held: int(s.Held.Load()), Waiting: int(s.Waiting.Load()), Queued: int(s.Queued.Load()),
+		Acquired: s.Acquired.Load(), Refused: c.refused.Load(), Released: s.Released.Load(),
+		LostLease: s.LostLease.Load(), LostKey: s.LostKey.Load(),
+		WaitTime: time.Duration(c.waitTime.Load()),
+		Sessions: s.Leases, LastRenewal: s.LastRenewal, RenewalDelay: s.RenewalDelay,
+		Requests: s.Requests, Hedges: s.Hedges, Transactions: s.Transactions, Operations: s.Operations,
+		Watches: s.Watches, StreamsMoved: s.StreamsMoved, EventsMissed: c.observer.missed(),
+	}
+}
 
 // WithObserver registers f to receive an [Event] whenever the client acquires, releases, loses or
 // fails to acquire a lock. Use it to collect metrics.
@@ -109,4 +177,62 @@ func (o *observer) missed() int64 {
 		return 0
 	}
 	return o.feed.Missed()
+}
+
+// newLogger returns a client's internal logger, which forwards records to log. If log is nil,
+// records go to standard output when LOCKER_DEBUG=1 and are discarded otherwise. Records must never
+// contain lock values or credentials. prefix is stripped from the keys that internal packages log,
+// and ctx is the etcd client's context.
+func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logger {
+	switch {
+	case log != nil:
+		handler := log.Handler()
+		records := syncutil.NewFeed(ctx, func(r slog.Record, _ int) { handler.Handle(context.Background(), r) })
+		return slog.New(&logHandler{Handler: handler, prefix: prefix, pass: records.Add})
+	case os.Getenv("LOCKER_DEBUG") == "1":
+		handler := slog.NewTextHandler(os.Stdout, &slog.HandlerOptions{Level: slog.LevelDebug})
+		return slog.New(&logHandler{Handler: handler, prefix: prefix, pass: func(r slog.Record) { handler.Handle(context.Background(), r) }})
+	}
+	return slog.New(slog.DiscardHandler)
+}
+
+// A logHandler rewrites records for the user and forwards them. The user's handler receives them in
+// order on a separate goroutine, so that it can block or call the client without delaying
+// keepalives or loss notifications.
+type logHandler struct {
+	slog.Handler
+	prefix string
+	pass   func(slog.Record)
+}
+
+func (h *logHandler) Handle(_ context.Context, r slog.Record) error {
+	readable := slog.NewRecord(r.Time, r.Level, r.Message, r.PC)
+	r.Attrs(func(a slog.Attr) bool {
+		readable.AddAttrs(h.readable(a))
+		return true
+	})
+	h.pass(readable)
+	return nil
+}
+
+// readable replaces etcd keys with lock names, to match errors and events. It also formats
+// durations as strings, which JSON handlers would otherwise write as nanoseconds.
+func (h *logHandler) readable(a slog.Attr) slog.Attr {
+	switch v := a.Value.Any().(type) {
+	case time.Duration:
+		return slog.String(a.Key, v.String())
+	case string:
+		if a.Key == "key" {
+			return slog.String("name", strings.TrimPrefix(v, h.prefix))
+		}
+	case []string:
+		if a.Key == "keys" {
+			names := make([]string, len(v))
+			for i, key := range v {
+				names[i] = strings.TrimPrefix(key, h.prefix)
+			}
+			return slog.Any("names", names)
+		}
+	}
+	return a
 }

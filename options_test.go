@@ -1,11 +1,28 @@
 package locker_test
 
 import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -29,4 +46,448 @@ func TestWithPrefix(t *testing.T) {
 			require.NotContains(t, err.Error(), "locks/")
 		}
 	})
+}
+
+// The client outlives new authorities, and new certificates of etcd and of its own. It cannot
+// connect while a file is half written.
+func TestUseCertificates_Replaced(t *testing.T) {
+	clients := make(chan string, 1000) // the names in their certificates
+	var server atomic.Pointer[tls.Config]
+	trust := func(a certs.Authority) {
+		server.Store(&tls.Config{
+			NextProtos: []string{"h2"}, Certificates: []tls.Certificate{a.Issue(t, "etcd")}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: a.Pool(),
+			VerifyConnection: func(s tls.ConnectionState) error {
+				clients <- s.PeerCertificates[0].Subject.CommonName
+				return nil
+			},
+		})
+	}
+	address := serve(t, &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return server.Load(), nil }})
+	network := etcdtest.NewNetwork(t, []string{"https://" + address})
+	dir, old, successor := t.TempDir(), certs.NewAuthority(t), certs.NewAuthority(t)
+	trust(old)
+	files := old.IssueFiles(t, dir, "first")
+	config := clientv3.Config{Endpoints: network.Endpoints()}
+	require.NoError(t, locker.UseCertificates(&config, files.CA, files.Cert, files.Key))
+	c, err := locker.NewFromConfig(t.Context(), config, 60, locker.WithTimeout(etcdtest.Soon))
+	require.NoError(t, err)
+	defer c.Close()
+	held := mustLock(t, c, "held", "v")
+
+	reconnect := func(client string) {
+		network.Cut()
+		mustLock(t, c, "for the "+client, "v")
+		for etcdtest.Receive(t, clients) != client {
+		}
+	}
+	old.IssueFiles(t, dir, "second")
+	reconnect("second")
+	successor.IssueFiles(t, dir, "third")
+	trust(successor)
+	reconnect("third")
+
+	complete, err := os.ReadFile(files.CA)
+	require.NoError(t, err)
+	require.NoError(t, os.Truncate(files.CA, int64(len(complete)/2)))
+	network.Cut()
+	etcdtest.Eventually(t, "an error names the file", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		return strings.Contains(fmt.Sprint(c.LockWait(ctx, "other", "v", nil).Err), "no certificates found in "+files.CA)
+	})
+	require.NoError(t, os.WriteFile(files.CA, complete, 0o600))
+	mustLock(t, c, "name", "v")
+	require.True(t, held.Held())
+}
+
+// The host of each endpoint must be in the certificate of the member.
+func TestUseCertificates_Hosts(t *testing.T) {
+	authority := certs.NewAuthority(t)
+	files := authority.IssueFiles(t, t.TempDir(), "client")
+	socket := t.TempDir() + "/socket"
+	member := func(hosts ...string) *tls.Config {
+		return &tls.Config{Certificates: []tls.Certificate{authority.Issue(t, "etcd", hosts...)}}
+	}
+	port := func(member *tls.Config) string {
+		_, port, _ := strings.Cut(serve(t, member), ":")
+		return port
+	}
+	serveAt(t, "unix", socket, member("socket"))
+	for _, c := range []struct {
+		endpoints []string
+		settings  *tls.Config
+		reason    string // "" if the client connects
+	}{
+		{[]string{"https://127.0.0.1:" + port(member("127.0.0.1"))}, nil, ""},
+		{[]string{"https://127.0.0.1:" + port(member("10.0.0.1"))}, nil, "certificate is valid for 10.0.0.1, not 127.0.0.1"},
+		{[]string{"https://127.0.0.1:" + port(member("localhost"))}, nil, "cannot validate certificate for 127.0.0.1"},
+		{[]string{"https://127.0.0.1:" + port(member("etcd-1"))}, &tls.Config{ServerName: "etcd-1"}, ""},
+		{[]string{"https://127.0.0.1:" + port(member("etcd-1"))}, &tls.Config{InsecureSkipVerify: true}, ""},
+		{[]string{"https://localhost:" + port(member("localhost"))}, nil, ""},
+		{[]string{"https://localhost:" + port(member("127.0.0.1"))}, nil, "match localhost"},
+		{[]string{"https://" + strings.Replace(etcdtest.Refused(t), "127.0.0.1", "localhost", 1), "https://127.0.0.1:" + port(member("127.0.0.1"))}, nil, ""},
+		{[]string{"127.0.0.1:" + port(member("127.0.0.1"))}, nil, ""},
+		{[]string{"127.0.0.1:" + port(nil)}, nil, "does not look like a TLS handshake"},
+		{[]string{"http://127.0.0.1:" + port(nil)}, nil, ""},
+		{[]string{"unix://" + socket}, nil, ""},
+		{[]string{"unixs://" + socket}, nil, ""},
+	} {
+		config := locker.Config(c.endpoints, time.Minute)
+		config.TLS = c.settings
+		require.NoError(t, locker.UseCertificates(&config, files.CA, files.Cert, files.Key))
+		etcd, err := clientv3.New(config)
+		require.NoError(t, err)
+		defer etcd.Close()
+		if c.reason != "" {
+			require.ErrorContains(t, refusal(func(timeout time.Duration) error {
+				_, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(timeout))
+				return err
+			}), c.reason)
+			continue
+		}
+		client, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(time.Minute))
+		require.NoError(t, err)
+		require.NoError(t, client.Close())
+	}
+}
+
+func TestUseCertificates_Files(t *testing.T) {
+	dir := t.TempDir()
+	good, other := certs.NewAuthority(t).IssueFiles(t, dir, "client"), certs.NewAuthority(t).IssueFiles(t, t.TempDir(), "client")
+	write := func(name, text string) string {
+		path := filepath.Join(dir, name)
+		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		return path
+	}
+	empty := write("empty", "")
+	missing := filepath.Join(dir, "missing")
+	for _, c := range []struct{ authorities, cert, key, says string }{
+		{missing, "", "", missing},
+		{empty, "", "", "no certificates found in " + empty},
+		{good.Key, "", "", "no certificates found in " + good.Key},
+		{good.CA, missing, good.Key, missing},
+		{good.CA, good.Cert, missing, missing},
+		{good.CA, good.Cert, empty, empty + ": tls: failed to find any PEM data"},
+		{good.CA, good.Cert, other.Key, other.Key + ": tls: private key does not match public key"},
+		{good.CA, good.Cert, "", "must be set together"},
+		{good.CA, "", good.Key, "must be set together"},
+	} {
+		config := clientv3.Config{Endpoints: []string{"https://127.0.0.1:1"}}
+		require.ErrorContains(t, locker.UseCertificates(&config, c.authorities, c.cert, c.key), c.says)
+		require.Equal(t, clientv3.Config{Endpoints: []string{"https://127.0.0.1:1"}}, config)
+	}
+	require.ErrorContains(t, locker.UseCertificates(&clientv3.Config{}, good.CA, "", ""), "endpoints")
+	var config clientv3.Config
+	require.NoError(t, locker.UseCertificates(&config, "", "", ""))
+	require.Empty(t, config)
+}
+
+// addServiceUser turns authentication on, with a user "service" who may do everything. It returns
+// an etcd client of root.
+func addServiceUser(t *testing.T, server *lockertest.Server, password string) *clientv3.Client {
+	t.Helper()
+	etcd := server.Etcd()
+	for _, user := range []string{"root", "service"} {
+		_, err := etcd.UserAdd(t.Context(), user, password)
+		require.NoError(t, err)
+		_, err = etcd.UserGrantRole(t.Context(), user, "root")
+		require.NoError(t, err)
+	}
+	_, err := etcd.AuthEnable(t.Context())
+	require.NoError(t, err)
+	config := server.Config()
+	config.Username, config.Password = "root", password
+	root, err := clientv3.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { root.Close() })
+	return root
+}
+
+// An operator changes the password in etcd, and a moment later in the secret store. A client that
+// runs keeps its locks.
+func TestUsePassword_Changed(t *testing.T) {
+	for what, connect := range map[string]func(t *testing.T, config clientv3.Config) (locker.Client, error){
+		"NewFromConfig": func(t *testing.T, config clientv3.Config) (locker.Client, error) {
+			return locker.NewFromConfig(t.Context(), config, 15)
+		},
+		"NewFromClient": func(t *testing.T, config clientv3.Config) (locker.Client, error) {
+			config.Logger = clientv3.NewCtxClient(t.Context()).GetLogger() // discards everything
+			etcd, err := clientv3.New(config)
+			require.NoError(t, err)
+			t.Cleanup(func() { etcd.Close() })
+			return locker.NewFromClient(t.Context(), etcd, 15)
+		},
+	} {
+		t.Run(what, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				root := addServiceUser(t, server, "first")
+				var store atomic.Value
+				store.Store("first")
+				config := server.Config()
+				require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return store.Load().(string), nil }))
+				client, err := connect(t, config)
+				require.NoError(t, err)
+				defer client.Close()
+				held := mustLock(t, client, "held", "v")
+				for _, password := range []string{"second", "third"} {
+					_, err = root.UserChangePassword(t.Context(), "service", password)
+					require.NoError(t, err)
+					time.Sleep(2 * time.Second)
+					store.Store(password)
+					time.Sleep(2 * lockertest.TTL)
+					require.NoError(t, held.Cause())
+					require.NoError(t, mustLock(t, client, "other", "v").Unlock())
+				}
+			})
+		})
+	}
+}
+
+// The secret store has the new password before etcd. Until etcd has it, too, the client logs in
+// with the earlier one. No call fails.
+func TestUsePassword_StoreFirst(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		root := addServiceUser(t, server, "first")
+		var store atomic.Value
+		store.Store("first")
+		config := server.Config()
+		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return store.Load().(string), nil }))
+		client, err := locker.NewFromConfig(t.Context(), config, 15)
+		require.NoError(t, err)
+		defer client.Close()
+		before := "first"
+		for _, password := range []string{"second", "third"} {
+			time.Sleep(time.Minute)
+			store.Store(password)
+			for _, inEtcd := range []string{before, password} { // each change ends the login
+				time.Sleep(2 * time.Second)
+				_, err = root.UserChangePassword(t.Context(), "service", inEtcd)
+				require.NoError(t, err)
+				require.NoError(t, mustLock(t, client, "name", "v").Unlock())
+			}
+			before = password
+		}
+	})
+}
+
+// The secret store is down while etcd restarts and ends all logins. The client logs in with the
+// last password, without a call of the function. When etcd refuses that password, errors say why
+// there is no other, and the function is called ever more rarely.
+func TestUsePassword_StoreDown(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		root := addServiceUser(t, server, "password")
+		var calls atomic.Int64
+		var down atomic.Bool
+		config := server.Config()
+		require.NoError(t, locker.UsePassword(&config, "service", func(ctx context.Context) (string, error) {
+			deadline, ok := ctx.Deadline()
+			require.True(t, ok)
+			require.LessOrEqual(t, time.Until(deadline), 5*time.Second)
+			calls.Add(1)
+			if down.Load() {
+				return "", errors.New("the secret store is sealed")
+			}
+			return "password", nil
+		}))
+		client, err := locker.NewFromConfig(t.Context(), config, 15)
+		require.NoError(t, err)
+		defer client.Close()
+		held := mustLock(t, client, "held", "v")
+		down.Store(true)
+		for range 3 {
+			server.Freeze()
+			time.Sleep(7 * time.Second)
+			server.Thaw()
+			_, err = root.UserChangePassword(t.Context(), "service", "password") // ends the login
+			require.NoError(t, err)
+			time.Sleep(2 * lockertest.TTL)
+			require.NoError(t, held.Cause())
+			require.NoError(t, mustLock(t, client, "other", "v").Unlock())
+		}
+		require.Equal(t, int64(1), calls.Load())
+
+		_, err = root.UserChangePassword(t.Context(), "service", "another")
+		require.NoError(t, err)
+		err = client.Lock("name", "v", nil).Err
+		require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+		require.ErrorContains(t, err, "read password for user service: the secret store is sealed")
+		time.Sleep(time.Minute)
+		require.Less(t, calls.Load(), int64(20))
+		down.Store(false)
+		time.Sleep(10 * time.Second)
+		require.ErrorIs(t, client.Lock("name", "v", nil).Err, rpctypes.ErrAuthFailed)
+		_, err = root.UserChangePassword(t.Context(), "service", "password")
+		require.NoError(t, err)
+		time.Sleep(10 * time.Second)
+		require.NoError(t, mustLock(t, client, "name", "v").Unlock())
+	})
+}
+
+// A program logs in by requests of its own, with the etcd client of the locks. These requests keep
+// their passwords.
+func TestUsePassword_OtherLogins(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		addServiceUser(t, server, "password")
+		config := server.Config()
+		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return "password", nil }))
+		etcd, err := clientv3.New(config)
+		require.NoError(t, err)
+		defer etcd.Close()
+		_, err = etcd.Authenticate(t.Context(), "root", "password")
+		require.NoError(t, err)
+		for _, user := range []string{"service", "another"} {
+			_, err = etcd.Authenticate(t.Context(), user, "wrong")
+			require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+		}
+	})
+}
+
+// A password changes in etcd first, and 80 s later where UsePassword reads it. The calls of a
+// service that last go on then. At the start, a wrong password is an error.
+func TestUsePassword_EtcdFirst(t *testing.T) {
+	for what, call := range lastingAndShare {
+		t.Run(what, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				root := addServiceUser(t, server, "first")
+				var store atomic.Value
+				store.Store("first")
+				config := server.Config()
+				require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return store.Load().(string), nil }))
+				client, err := locker.NewFromConfig(t.Context(), config, 15)
+				require.NoError(t, err)
+				defer client.Close()
+				done := make(chan struct{}, 10)
+				ctx, cancel := context.WithCancel(t.Context())
+				ended := start(func() error { return call(ctx, client, func() { done <- struct{}{} }) })
+				time.Sleep(10*time.Minute - time.Second) // the job is due in a second
+				_, err = root.UserChangePassword(t.Context(), "service", "second")
+				require.NoError(t, err)
+				time.Sleep(80 * time.Second)
+				require.Empty(t, ended)
+				another := server.Config()
+				require.NoError(t, locker.UsePassword(&another, "service", func(context.Context) (string, error) { return "first", nil }))
+				_, err = locker.NewFromConfig(t.Context(), another, 15)
+				require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+				for len(done) > 0 {
+					<-done
+				}
+				store.Store("second")
+				time.Sleep(30 * time.Second)
+				require.NoError(t, mustLock(t, client, "other", "v").Unlock())
+				require.Empty(t, ended)
+				if what != "Follow" { // nobody has acquired the lock
+					<-done
+				}
+				cancel()
+				require.ErrorIs(t, <-ended, context.Canceled)
+			})
+		})
+	}
+}
+
+// An operator turns authentication on while a client runs that has never had the right password.
+// Calls that last then end after a minute.
+func TestUsePassword_NeverAccepted(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		config := server.Config()
+		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return "wrong", nil }))
+		client, err := locker.NewFromConfig(t.Context(), config, 15)
+		require.NoError(t, err)
+		defer client.Close()
+		mustLock(t, server.NewClient(), "name", "another client")
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+		defer cancel()
+		ended := start(func() error { return lasting["Lead"](ctx, client, nil) })
+		time.Sleep(time.Minute)
+		addServiceUser(t, server, "password")
+		require.ErrorIs(t, <-ended, rpctypes.ErrAuthFailed)
+	})
+}
+
+// A secret store replaces the user, as Vault does: it creates the next one, and deletes the last
+// one later. The client keeps its locks.
+func TestUseLogin(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		root := addServiceUser(t, server, "password")
+		var n atomic.Int64
+		present := func(context.Context) (string, string, error) {
+			name := fmt.Sprint("v-", n.Load())
+			return name, "password of " + name, nil
+		}
+		next := func() {
+			n.Add(1)
+			user, password, _ := present(t.Context())
+			_, err := root.UserAdd(t.Context(), user, password)
+			require.NoError(t, err)
+			_, err = root.UserGrantRole(t.Context(), user, "root")
+			require.NoError(t, err)
+		}
+		next()
+		config := server.Config()
+		require.NoError(t, locker.UseLogin(&config, present))
+		client, err := locker.NewFromConfig(t.Context(), config, 15)
+		require.NoError(t, err)
+		defer client.Close()
+		held := mustLock(t, client, "held", "v")
+		for range 5 {
+			last, _, _ := present(t.Context())
+			next()
+			time.Sleep(time.Minute)
+			_, err = root.UserDelete(t.Context(), last)
+			require.NoError(t, err)
+			require.NoError(t, mustLock(t, client, "other", "v").Unlock())
+			time.Sleep(2 * lockertest.TTL)
+			require.NoError(t, held.Cause())
+		}
+	})
+}
+
+func TestUsePassword_Refuses(t *testing.T) {
+	errStore := errors.New("no such secret")
+	constant := func(text string, err error) func(context.Context) (string, error) {
+		return func(context.Context) (string, error) { return text, err }
+	}
+	for says, c := range map[string]struct {
+		user     string
+		password func(context.Context) (string, error)
+	}{
+		"read password for user: username or password is empty":      {"", constant("p", nil)},
+		"read password for user user: username or password is empty": {"user", constant("", nil)},
+		"read password for user user: no such secret":                {"user", constant("p", errStore)},
+		"nil callback": {"user", nil},
+	} {
+		var config clientv3.Config
+		require.ErrorContains(t, locker.UsePassword(&config, c.user, c.password), says)
+		require.Empty(t, config)
+	}
+	require.ErrorContains(t, locker.UseLogin(&clientv3.Config{}, nil), "nil callback")
+}
+
+// With each version of the etcd client, a new client logs in twice: once for the etcd client, and
+// once for all requests of the library.
+func TestLoginsAtTheStart(t *testing.T) {
+	cluster := memetcd.New(memetcd.Config{Members: 3})
+	defer cluster.Close()
+	var endpoints []string
+	for _, m := range cluster.Members() {
+		listener, err := net.Listen("tcp", "127.0.0.1:0")
+		require.NoError(t, err)
+		defer m.Serve(listener)()
+		endpoints = append(endpoints, listener.Addr().String())
+	}
+	(&proxy{Cluster: cluster}).addUser(t, "service", "name")
+	var logins atomic.Int64
+	config := clientv3.Config{Endpoints: endpoints, Username: "service", Password: "service"}
+	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(
+		func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			if _, ok := req.(*pb.AuthenticateRequest); ok {
+				logins.Add(1)
+			}
+			return invoke(ctx, method, req, reply, conn, opts...)
+		}))
+	client, err := locker.NewFromConfig(t.Context(), config, 60)
+	require.NoError(t, err)
+	defer client.Close()
+	mustLock(t, client, "name", "v")
+	require.LessOrEqual(t, logins.Load(), int64(2))
 }

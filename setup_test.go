@@ -2,17 +2,28 @@ package locker_test
 
 import (
 	"bytes"
+	"context"
 	"crypto/tls"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
+	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/authpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
@@ -107,4 +118,203 @@ func start[T any](f func() T) <-chan T {
 	go func() { result <- f() }()
 	synctest.Wait()
 	return result
+}
+
+// A proxy stands between clients and an etcd in memory. It may refuse all requests.
+type proxy struct {
+	*memetcd.Cluster
+	listener *bufconn.Listener
+	log      strings.Builder // of the clients; see logged
+	handler  slog.Handler    // writes to log
+	ttl      int64           // of new clients
+
+	mu      sync.Mutex // guards all below
+	user    string     // of new clients; the password is the same
+	refusal codes.Code // OK if the proxy passes requests on
+	streams []context.CancelFunc
+}
+
+// behindProxy runs a test in virtual time.
+func behindProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := &proxy{Cluster: memetcd.New(memetcd.Config{}), listener: bufconn.Listen(1 << 20), ttl: 15}
+		p.handler = slog.NewTextHandler(&p.log, &slog.HandlerOptions{Level: slog.LevelWarn})
+		t.Cleanup(p.Close)
+		t.Cleanup(p.Leader().Serve(p.listener))
+		test(t, p)
+	})
+}
+
+// logged returns what the clients have logged. They log in other goroutines.
+func (p *proxy) logged() string {
+	synctest.Wait()
+	return p.log.String()
+}
+
+// etcd returns an etcd client whose requests pass through the proxy, and through intercept before.
+func (p *proxy) etcd(t *testing.T, intercept ...grpc.UnaryClientInterceptor) *clientv3.Client {
+	return p.etcdWith(t, grpc.WithChainUnaryInterceptor(intercept...))
+}
+
+func (p *proxy) etcdWith(t *testing.T, opts ...grpc.DialOption) *clientv3.Client {
+	config := locker.Config([]string{"passthrough:///proxy"}, time.Second)
+	config.Username, config.Password = p.user, p.user
+	config.DialOptions = append(append(config.DialOptions, opts...),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return p.listener.DialContext(ctx) }),
+		grpc.WithChainUnaryInterceptor(p.call), grpc.WithChainStreamInterceptor(p.open))
+	etcd, err := clientv3.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { etcd.Close() })
+	return etcd
+}
+
+// newClient returns a client whose requests pass through the proxy.
+func (p *proxy) newClient(t *testing.T) locker.Client {
+	c, err := locker.NewFromClient(context.Background(), p.etcd(t), p.ttl, locker.WithLogger(slog.New(p.handler)))
+	require.NoError(t, err)
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// refuse has the proxy refuse all requests, and close the streams. codes.OK ends that.
+func (p *proxy) refuse(with codes.Code) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.refusal = with
+	for _, end := range p.streams {
+		end()
+	}
+	p.streams = nil
+}
+
+func (p *proxy) refused() error {
+	if p.refusal == codes.OK {
+		return nil
+	}
+	return status.Error(p.refusal, "unexpected HTTP status code received from server")
+}
+
+func (p *proxy) call(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	p.mu.Lock()
+	err := p.refused()
+	p.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	return invoke(ctx, method, req, reply, cc, opts...)
+}
+
+func (p *proxy) open(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if err := p.refused(); err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	p.streams = append(p.streams, cancel)
+	return open(ctx, desc, cc, method, opts...)
+}
+
+// addUser turns authentication on. New clients are those of a user who may read and write these
+// keys. A key that ends in a slash is a prefix.
+func (p *proxy) addUser(t *testing.T, name string, keys ...string) {
+	m, ctx := p.Leader(), t.Context()
+	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
+	must(m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Password: "root"}))
+	must(m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))
+	must(m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: name, Password: name}))
+	must(m.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: name}))
+	must(m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: name, Role: name}))
+	for _, key := range keys {
+		must(m.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: name, Perm: rightTo(key)}))
+	}
+	must(m.AuthEnable(ctx, &pb.AuthEnableRequest{}))
+	p.user = name
+}
+
+func rightTo(key string) *authpb.Permission {
+	right := &authpb.Permission{PermType: authpb.READWRITE, Key: []byte(key)}
+	if strings.HasSuffix(key, "/") {
+		right.RangeEnd = []byte(clientv3.GetPrefixRangeEnd(key))
+	}
+	return right
+}
+
+// revoke takes the right to a key away from a user of addUser. It returns a ctx of the user root.
+func (p *proxy) revoke(t *testing.T, user, key string) context.Context {
+	token, err := p.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "root"})
+	require.NoError(t, err)
+	root := memetcd.WithToken(t.Context(), token.Token)
+	_, err = p.Leader().RoleRevokePermission(root, &pb.AuthRoleRevokePermissionRequest{Role: user, Key: []byte(key), RangeEnd: rightTo(key).RangeEnd})
+	require.NoError(t, err)
+	return root
+}
+
+// A txnHook runs in place of a client's transaction. It calls send to pass the transaction to etcd.
+type txnHook func(ctx context.Context, txn *pb.TxnRequest, send func() error) error
+
+// newHookedClient returns a client whose transactions go through hook.
+func newHookedClient(t *testing.T, server *lockertest.Server, hook txnHook) locker.Client {
+	t.Helper()
+	intercept := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		send := func() error { return invoke(ctx, method, req, reply, cc, opts...) }
+		if txn, ok := req.(*pb.TxnRequest); ok {
+			return hook(ctx, txn, send)
+		}
+		return send()
+	}
+	config := server.Config()
+	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(intercept))
+	etcd, err := clientv3.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { etcd.Close() })
+	c, err := locker.NewFromClient(context.Background(), etcd, 15)
+	require.NoError(t, err)
+	t.Cleanup(func() { c.Close() })
+	return c
+}
+
+// txnContains reports whether any branch of txn, however deeply nested, has a matching operation.
+func txnContains(txn *pb.TxnRequest, match func(*pb.RequestOp) bool) bool {
+	return slices.ContainsFunc(slices.Concat(txn.GetSuccess(), txn.GetFailure()), func(op *pb.RequestOp) bool {
+		return match(op) || txnContains(op.GetRequestTxn(), match)
+	})
+}
+
+func isPutOp(op *pb.RequestOp) bool    { return op.GetRequestPut() != nil }
+func isDeleteOp(op *pb.RequestOp) bool { return op.GetRequestDeleteRange() != nil }
+
+// A txnGate holds back matching transactions until it is opened. Keep it closed for much less than
+// the client's timeout.
+type txnGate struct {
+	opened chan struct{}
+	open   func()
+	match  func(*pb.RequestOp) bool
+}
+
+func newTxnGate(match func(*pb.RequestOp) bool) txnGate {
+	opened := make(chan struct{})
+	return txnGate{opened, sync.OnceFunc(func() { close(opened) }), match}
+}
+
+func (g txnGate) hook(ctx context.Context, txn *pb.TxnRequest, send func() error) error {
+	if txnContains(txn, g.match) {
+		select {
+		case <-g.opened:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return send()
+}
+
+// requireKeyCount gives requests that are not held back 10 ms to finish, and then checks how many
+// keys have the prefix.
+func requireKeyCount(t *testing.T, server *lockertest.Server, prefix string, want int) {
+	t.Helper()
+	time.Sleep(10 * time.Millisecond)
+	resp, err := server.Etcd().Get(t.Context(), prefix, clientv3.WithPrefix())
+	require.NoError(t, err)
+	require.Len(t, resp.Kvs, want, "keys under %s", prefix)
 }

@@ -25,7 +25,7 @@ import (
 // the example's body, because some documentation viewers show nothing but the body.
 var exampleHelpers = map[string][]string{
 	"ExampleClient_Schedule":     {"interval", "Next"}, // a method cannot be declared in a function
-	"ExampleClient_Do_fromMutex": {"underMutex"},       // mutex_test.go tests it
+	"ExampleClient_Do_fromMutex": {"underMutex"},       // do_test.go tests it
 }
 
 // Every example, as pkg.go.dev shows it, compiles when pasted into another module.

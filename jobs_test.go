@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -12,16 +13,347 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
+
+// count returns a function for Once that counts its calls.
+func count(runs *int) func(context.Context, int64) error {
+	return func(context.Context, int64) error { *runs++; return nil }
+}
+
+// Three replicas with clocks that differ a little run each tick once, although a run takes only 20
+// ms.
+func TestOnce(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		const ticks = 20
+		var mu sync.Mutex
+		runs := map[time.Time]int{}
+		var replicas sync.WaitGroup
+		first := time.Now().Truncate(time.Second).Add(time.Second)
+		for i := range 3 {
+			c := server.NewClient(locker.WithPrefix("jobs/"))
+			replicas.Go(func() {
+				for n := range ticks {
+					tick := first.Add(time.Duration(n) * time.Second)
+					time.Sleep(time.Until(tick) + time.Duration(i*50)*time.Millisecond) // the clock of replica i is late
+					_, err := c.Once(t.Context(), "report", "v", tick, func(context.Context, int64) error {
+						mu.Lock()
+						runs[tick]++
+						mu.Unlock()
+						time.Sleep(20 * time.Millisecond)
+						return nil
+					})
+					if err != nil {
+						t.Error(err)
+					}
+				}
+			})
+		}
+		replicas.Wait()
+		require.Len(t, runs, ticks)
+		for tick, n := range runs {
+			require.Equal(t, 1, n, tick)
+		}
+	})
+}
+
+// A tick runs until a run of it has finished. Then neither this tick nor an earlier one runs on any
+// client.
+func TestOnce_RunsUntilATickHasFinished(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		a, b, runs, tick := server.NewClient(), server.NewClient(), 0, time.Now()
+		ran, err := a.Once(t.Context(), "name", "v", tick, func(context.Context, int64) error { runs++; return errOwn })
+		require.ErrorIs(t, err, errOwn)
+		require.True(t, ran)
+		ran, err = a.Once(t.Context(), "name", "v", tick, func(context.Context, int64) error {
+			runs++
+			server.Delete("name")
+			return nil
+		})
+		require.ErrorIs(t, err, locker.ErrLost, "the lock was lost before the end")
+		require.True(t, ran)
+		ran, err = b.Once(t.Context(), "name", "v", tick, count(&runs))
+		require.NoError(t, err)
+		require.True(t, ran)
+		require.Equal(t, 3, runs)
+
+		for _, c := range []locker.Client{a, b} {
+			for _, late := range []time.Time{tick, tick.UTC(), tick.Add(-time.Hour)} {
+				ran, err = c.Once(t.Context(), "name", "v", late, notLocked)
+				require.NoError(t, err)
+				require.False(t, ran)
+			}
+		}
+		ran, err = a.Once(t.Context(), "name", "v", tick.Add(time.Nanosecond), count(&runs))
+		require.NoError(t, err)
+		require.True(t, ran)
+	})
+}
+
+// The next client runs the tick of a client that has died.
+func TestOnce_ClientDies(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		etcd, next := server.Etcd(), server.NewClient()
+		dying, err := locker.NewFromClient(t.Context(), etcd, 15)
+		require.NoError(t, err)
+		defer dying.Close()
+		tick, runs := time.Now(), 0
+		ended := start(func() error {
+			_, err := dying.Once(t.Context(), "name", "v", tick, func(ctx context.Context, _ int64) error {
+				etcd.Close() // etcd hears no more of the client
+				<-ctx.Done()
+				return nil
+			})
+			return err
+		})
+		ran, err := next.Once(t.Context(), "name", "v", tick, count(&runs))
+		require.NoError(t, err)
+		require.True(t, ran)
+		require.Equal(t, 1, runs)
+		require.ErrorIs(t, <-ended, locker.ErrLost)
+	})
+}
+
+// If etcd does not confirm the finished tick, Once says so, within the client's timeout.
+func TestOnce_NotConfirmed(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		var frozen time.Time
+		ran, err := c.Once(t.Context(), "name", "v", time.Now(), func(context.Context, int64) error {
+			server.Freeze()
+			frozen = time.Now()
+			return nil
+		})
+		require.True(t, ran)
+		require.ErrorIs(t, err, locker.ErrNoAnswer)
+		require.Equal(t, 5*time.Second, time.Since(frozen))
+		require.Zero(t, c.Stats().Held)
+		server.Thaw()
+		time.Sleep(time.Second)
+		mustLock(t, server.NewClient(), "name", "the release has gone on")
+	})
+}
+
+// Once ends with its ctx while etcd is silent.
+func TestOnce_CtxEndsWhileEtcdIsSilent(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		server.Freeze()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		began := time.Now()
+		_, err := c.Once(ctx, "name", "v", began, notLocked)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Equal(t, time.Second, time.Since(began))
+	})
+}
+
+// A client reads that the tick has not finished. Another one runs it before the first one has the
+// lock.
+func TestOnce_FinishedMeanwhile(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		slow := p.etcd(t, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			time.Sleep(time.Second)
+			return invoke(ctx, method, req, reply, cc, opts...)
+		})
+		late, err := locker.NewFromClient(t.Context(), slow, 15)
+		require.NoError(t, err)
+		defer late.Close()
+		tick := time.Now()
+		ended := start(func() error {
+			ran, err := late.Once(t.Context(), "name", "v", tick, notLocked)
+			assert.False(t, ran)
+			return err
+		})
+		time.Sleep(1500 * time.Millisecond) // the client has read, and its request for the lock is on the way
+		runs := 0
+		ran, err := p.newClient(t).Once(t.Context(), "name", "v", tick, count(&runs))
+		require.NoError(t, err)
+		require.True(t, ran)
+		require.NoError(t, <-ended)
+	})
+}
+
+// The lock is lost during the run, and the same client holds it again. The tick has not finished.
+func TestOnce_LostAndHeldAgain(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, tick, runs := server.NewClient(), time.Now(), 0
+		var next locker.Report
+		ran, err := c.Once(t.Context(), "name", "v", tick, func(ctx context.Context, _ int64) error {
+			server.Delete("name")
+			<-ctx.Done()
+			synctest.Wait()
+			next = mustLock(t, c, "name", "v")
+			return nil
+		})
+		require.True(t, ran)
+		require.ErrorIs(t, err, locker.ErrLost)
+		require.NoError(t, next.Unlock())
+		ran, err = server.NewClient().Once(t.Context(), "name", "v", tick, count(&runs))
+		require.NoError(t, err)
+		require.True(t, ran, "the tick has not finished")
+	})
+}
+
+// Many clients call Once at one moment. They read, and write little more than one client alone.
+func TestOnce_CostOfManyClients(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		const clients = 50
+		etcd, tick, runs := server.Etcd(), time.Now().Add(time.Minute), 0
+		revision := func() int64 {
+			resp, err := etcd.Get(t.Context(), "name")
+			require.NoError(t, err)
+			return resp.Header.Revision
+		}
+		var calling sync.WaitGroup
+		for range clients {
+			c := server.NewClient()
+			calling.Go(func() {
+				time.Sleep(time.Until(tick))
+				_, err := c.Once(t.Context(), "name", "v", tick, func(context.Context, int64) error { runs++; time.Sleep(time.Second); return nil })
+				assert.NoError(t, err)
+			})
+		}
+		before := revision()
+		calling.Wait()
+		require.Equal(t, 1, runs)
+		require.LessOrEqual(t, revision()-before, int64(6), "the lock, the tick and the release")
+	})
+}
+
+// While a run lasts, a caller that waits sends few requests.
+func TestOnce_CostOfWaiting(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		held := mustLock(t, server.NewClient(), "name", "v")
+		ended := start(func() error { _, err := c.Once(t.Context(), "name", "v", time.Now(), notLocked); return err })
+		time.Sleep(time.Minute)
+		before := c.Stats().Transactions
+		time.Sleep(10 * time.Minute)
+		require.InDelta(t, 120, c.Stats().Transactions-before, 30)
+		require.NoError(t, c.Close())
+		require.ErrorIs(t, <-ended, locker.ErrClosed)
+		require.NoError(t, held.Unlock())
+	})
+}
+
+// A wait that ends with ctx runs nothing, and names the holder.
+func TestOnce_CtxEndsDuringTheWait(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		mustLock(t, server.NewClient(), "name", "worker 7")
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		ran, err := server.NewClient().Once(ctx, "name", "v", time.Now(), notLocked)
+		require.False(t, ran)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.ErrorAs(t, err, new(locker.LockDenied))
+		require.ErrorContains(t, err, "worker 7")
+	})
+}
+
+// Etcd is silent for a while during a wait. If the wait ends then, the outage is the reason, and
+// later the holder.
+func TestOnce_CtxEndsAfterAnOutage(t *testing.T) {
+	for ends, outage := range map[time.Duration]bool{10 * time.Second: true, 30 * time.Second: false} {
+		t.Run(ends.String(), func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				mustLock(t, server.NewClient(), "name", "worker 7")
+				c := server.NewClient()
+				time.AfterFunc(2*time.Second, server.Freeze)
+				time.AfterFunc(11*time.Second, server.Thaw)
+				ctx, cancel := context.WithTimeout(t.Context(), ends)
+				defer cancel()
+				_, err := c.Once(ctx, "name", "v", time.Now(), notLocked)
+				require.ErrorIs(t, err, context.DeadlineExceeded)
+				require.Equal(t, outage, errors.Is(err, locker.ErrNoAnswer), err)
+				if !outage { // otherwise the last read may have begun too late to fail
+					require.ErrorAs(t, err, new(locker.LockDenied))
+				}
+			})
+		})
+	}
+}
+
+// A call waits while the client refuses all requests, because another cluster has answered. Close
+// ends the call.
+func TestOnce_ClosedAmongTwoClusters(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		mustLock(t, p.newClient(t), "name", "worker 7")
+		c := p.newClient(t)
+		ended := start(func() error {
+			_, err := c.Once(t.Context(), "name", "v", time.Now(), notLocked)
+			return err
+		})
+		backup := p.Snapshot()
+		backup.NewID = 2
+		p.Restore(backup)
+		_, err := c.Get("name")
+		require.ErrorContains(t, err, "different etcd clusters")
+		c.Close()
+		require.ErrorIs(t, <-ended, locker.ErrClosed)
+	})
+}
+
+// Two services with prefixes of their own run jobs of one name independently. The key of the tick
+// stays, and is no lock.
+func TestOnce_Key(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		etcd, tick, runs := server.Etcd(), time.Now(), 0
+		for i, prefix := range []string{"orders/", "billing/"} {
+			c := server.NewClient(locker.WithPrefix(prefix))
+			ran, err := c.Once(t.Context(), "report", "v", tick, count(&runs))
+			require.NoError(t, err)
+			require.True(t, ran)
+			require.Equal(t, i+1, runs)
+			require.NoError(t, c.Close())
+			resp, err := etcd.Get(t.Context(), prefix+"report/.once")
+			require.NoError(t, err)
+			require.EqualValues(t, 1, resp.Count)
+			require.Zero(t, resp.Kvs[0].Lease)
+		}
+		locks, err := server.NewClient().Holders(t.Context(), "")
+		require.NoError(t, err)
+		require.Empty(t, locks)
+	})
+}
+
+// A wrong clock, or a key of another program, must not stop a job silently.
+func TestOnce_Refuses(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, etcd, now := server.NewClient(), server.Etcd(), time.Now()
+		for _, tick := range []time.Time{{}, time.Unix(0, 0), time.Unix(-1<<40, 0), now.Add(time.Hour + time.Second)} {
+			ran, err := c.Once(t.Context(), "name", "v", tick, notLocked)
+			require.Error(t, err, "%v", tick)
+			require.False(t, ran)
+		}
+		for i, stored := range []string{"", "text", "2000-01-01", now.Add(2 * time.Hour).UTC().Format(time.RFC3339Nano)} {
+			name := fmt.Sprint(i)
+			_, err := etcd.Put(t.Context(), name+"/.once", stored)
+			require.NoError(t, err)
+			ran, err := c.Once(t.Context(), name, "v", now, notLocked)
+			require.ErrorContains(t, err, name+"/.once", stored)
+			require.False(t, ran)
+			resp, err := etcd.Get(t.Context(), name+"/.once")
+			require.NoError(t, err)
+			require.Equal(t, stored, string(resp.Kvs[0].Value), "the key of another program stays as it is")
+		}
+		mustLock(t, c, "lock/.once", "v")
+		_, err := c.Once(t.Context(), "lock", "v", now, notLocked)
+		require.ErrorContains(t, err, "lock/.once")
+	})
+}
 
 // times is a schedule. It returns the next time after a given one.
 type times func(time.Time) time.Time
@@ -815,4 +1147,319 @@ func TestSchedule_LongDowntime(t *testing.T) {
 		require.NotEmpty(t, f.runs)
 		require.Less(t, calls, 500_000)
 	})
+}
+
+// An operator runs a scheduled job by hand: between two scheduled runs, during one, and until after
+// the time of the next one.
+func TestSchedule_ByHand(t *testing.T) {
+	withFleet(t, every(10*time.Minute), func(t *testing.T, f *fleet) {
+		f.work = busy(2 * time.Minute)
+		f.start("a", "b")
+		operator := f.server.newClient(t)
+		for _, begin := range []time.Duration{5 * time.Minute, 11 * time.Minute, 19 * time.Minute} {
+			f.until(begin)
+			require.NoError(t, operator.Do(t.Context(), "job", "operator", func(ctx context.Context, _ int64) error {
+				return f.run(ctx, run{replica: "operator", tick: begin}) // fails the test if another run is under way
+			}))
+		}
+		f.until(33 * time.Minute)
+		var minutes []int
+		for _, tick := range f.take() {
+			minutes = append(minutes, int(tick.Minutes()))
+		}
+		require.Equal(t, []int{5, 10, 11, 19, 20, 30}, minutes)
+	})
+}
+
+// An operator takes the lock away during a run. When the run ends, the client learns that from
+// etcd, and others of its goroutines can acquire the lock at once.
+func TestSchedule_LockTakenDuringARun(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		ran := make(chan time.Time, 1)
+		go c.Schedule(t.Context(), "job", "v", hourly, func(context.Context, time.Time, int64) error {
+			server.Delete("job")
+			ran <- time.Now()
+			return nil
+		})
+		ended := <-ran
+		synctest.Wait()
+		require.Equal(t, locker.Success, c.LockWait(t.Context(), "job", "by hand", nil).Msg)
+		require.Less(t, time.Since(ended), 100*time.Millisecond)
+	})
+}
+
+// A job fails on each replica. The pauses keep all replicas from the next run, and do not keep an
+// operator from running the job by hand.
+func TestSchedule_ByHandAfterFailures(t *testing.T) {
+	for _, replicas := range [][]string{{"a"}, {"a", "b"}} {
+		t.Run(fmt.Sprint(len(replicas)), func(t *testing.T) {
+			withFleet(t, hourly, func(t *testing.T, f *fleet) {
+				tried := map[string]int{}
+				f.work = func(_ context.Context, r run) error { tried[r.replica]++; return errOwn }
+				f.start(replicas...)
+				operator := f.server.newClient(t)
+				for minute := 61; minute < 120; minute++ {
+					f.until(time.Duration(minute) * time.Minute)
+					ran, err := operator.TryDo(t.Context(), "job", "operator", func(context.Context, int64) error { return nil })
+					require.NoError(t, err)
+					require.True(t, ran)
+				}
+				require.Less(t, f.tries, 30)
+				f.until(4 * time.Hour)
+				require.Len(t, tried, len(replicas), "each replica has a part of the runs")
+			})
+		})
+	}
+}
+
+// A failed run is repeated by hand with Once. The replicas stop retrying, and keep the schedule.
+func TestSchedule_RepeatedWithOnce(t *testing.T) {
+	withFleet(t, hourly, func(t *testing.T, f *fleet) {
+		f.work = func(_ context.Context, r run) error {
+			if r.at < 90*time.Minute {
+				return errOwn
+			}
+			return nil
+		}
+		f.start("a", "b")
+		f.until(90 * time.Minute)
+		operator := f.server.newClient(t)
+		ran, err := operator.Once(t.Context(), "job", "operator", time.Now(), func(context.Context, int64) error { return nil })
+		require.NoError(t, err)
+		require.True(t, ran)
+		f.until(119 * time.Minute)
+		require.Empty(t, f.take())
+		record := f.server.record(t)
+		require.Equal(t, "operator", record.Success.Value)
+		require.Zero(t, record.FailingSince)
+		require.WithinDuration(t, f.began.Add(2*time.Hour), record.Next, 0)
+		f.until(121 * time.Minute)
+		require.Equal(t, hours(2, 2), f.take())
+
+		// An extra run between two ticks keeps the next one in the record.
+		_, err = operator.Once(t.Context(), "job", "operator", time.Now(), func(context.Context, int64) error { return nil })
+		require.NoError(t, err)
+		require.WithinDuration(t, f.began.Add(3*time.Hour), f.server.record(t).Next, 0)
+	})
+}
+
+// record returns the record of the job named "job".
+func (p *proxy) record(t *testing.T) keys.Record {
+	var kvs [keys.RecordKeys]*mvccpb.KeyValue
+	for i, key := range keys.OfJob("job") {
+		resp, err := p.Leader().Range(t.Context(), &pb.RangeRequest{Key: []byte(key)})
+		require.NoError(t, err)
+		if len(resp.Kvs) > 0 {
+			kvs[i] = resp.Kvs[0]
+			require.NotContains(t, string(kvs[i].Value), errOwn.Error())
+		}
+	}
+	record, ok := keys.ParseRecord(kvs[0], kvs[1], kvs[2])
+	require.True(t, ok)
+	return record
+}
+
+// Only a run that returns nil is recorded as a success. A schedule change doesn't hide failures.
+func TestSchedule_Record(t *testing.T) {
+	withFleet(t, hourly, func(t *testing.T, f *fleet) {
+		f.work = func(_ context.Context, r run) error {
+			if r.at < 3*time.Hour {
+				return errOwn
+			}
+			return nil
+		}
+		a := f.start("a")[0]
+		f.until(time.Minute)
+		record := f.server.record(t)
+		require.Zero(t, record.Success)
+		require.Zero(t, record.Attempt)
+		require.WithinDuration(t, f.began.Add(time.Hour), record.Next, 0)
+
+		f.until(150 * time.Minute)
+		a.stop()
+		f.times = every(24 * time.Hour)
+		f.start("b")
+		f.until(179 * time.Minute)
+		record = f.server.record(t)
+		require.Zero(t, record.Success)
+		require.Equal(t, keys.Failed, record.Attempt.Outcome)
+		require.WithinDuration(t, f.began.Add(time.Hour), record.FailingSince, time.Second)
+
+		f.until(4 * time.Hour)
+		require.Len(t, f.take(), 1, "the failing tick is still due")
+		record = f.server.record(t)
+		require.Equal(t, "b", record.Success.Value)
+		require.Zero(t, record.FailingSince)
+		require.WithinDuration(t, f.began.Add(24*time.Hour), record.Next, 0)
+	})
+}
+
+func TestSchedule_RecordsAPanic(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		p.ttl = 600
+		require.Panics(t, func() {
+			p.newClient(t).Schedule(t.Context(), "job", "v", hourly, func(context.Context, time.Time, int64) error { panic(errOwn) })
+		})
+		record := p.record(t)
+		require.Zero(t, record.Success)
+		require.Equal(t, keys.Panicked, record.Attempt.Outcome)
+		require.Equal(t, record.Attempt.Tick, record.Tick)
+	})
+}
+
+// Once records failures and panics, but not a run that its caller has canceled.
+func TestOnce_Record(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		c, tick := p.newClient(t), time.Now().UTC()
+		ctx, cancel := context.WithCancel(t.Context())
+		c.Once(ctx, "job", "v", tick, func(ctx context.Context, _ int64) error { cancel(); return ctx.Err() })
+		require.False(t, p.record(t).Exists())
+
+		_, err := c.Once(t.Context(), "job", "v", tick, func(context.Context, int64) error { return errOwn })
+		require.Equal(t, errOwn, err)
+		require.Equal(t, keys.Record{Attempt: keys.Attempt{Tick: tick, Ended: tick, Outcome: keys.Failed}, FailingSince: tick}, p.record(t))
+
+		require.Panics(t, func() { c.Once(t.Context(), "job", "v", tick, func(context.Context, int64) error { panic(errOwn) }) })
+		require.Equal(t, keys.Panicked, p.record(t).Attempt.Outcome)
+
+		ran, err := c.Once(t.Context(), "job", "v", tick, func(context.Context, int64) error { time.Sleep(time.Minute); return nil })
+		require.NoError(t, err)
+		require.True(t, ran)
+		require.Equal(t, keys.Success{Tick: tick, Began: tick, Ended: tick.Add(time.Minute), Value: "v"}, p.record(t).Success)
+	})
+}
+
+// If etcd is unresponsive after a failed run, Once waits for one timeout, not two.
+func TestOnce_FailsWhileEtcdIsUnresponsive(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, began := server.NewClient(locker.WithTimeout(time.Second)), time.Now()
+		_, err := c.Once(t.Context(), "job", "v", began, func(context.Context, int64) error { server.Freeze(); return errOwn })
+		require.ErrorIs(t, err, errOwn)
+		require.ErrorIs(t, err, locker.ErrNoAnswer)
+		require.Less(t, time.Since(began), 1500*time.Millisecond)
+		server.Thaw()
+		require.NoError(t, server.NewClient().WaitAtMost(2*time.Second).Do(t.Context(), "job", "v", func(context.Context, int64) error { return nil }))
+	})
+}
+
+type jittered struct {
+	schedule interface{ Next(time.Time) time.Time }
+	upTo     time.Duration
+}
+
+func (j jittered) Next(t time.Time) time.Time { return j.schedule.Next(t).Add(rand.N(j.upTo)) }
+
+// Replicas that draw their own jitter run each tick once, at the recorded time.
+func TestSchedule_Jitter(t *testing.T) {
+	withFleet(t, jittered{hourly, 50 * time.Minute}.Next, func(t *testing.T, f *fleet) {
+		f.start("a", "b", "c")
+		for hour := range time.Duration(6) {
+			f.until(hour*time.Hour + 55*time.Minute)
+			next := f.server.record(t).Next.Sub(f.began)
+			f.take()
+			f.until(next + time.Second)
+			require.Equal(t, []time.Duration{next}, f.take())
+		}
+	})
+}
+
+// A deploy interrupts a run of a schedule with an offset or with jitter.
+func TestSchedule_DelayedTickIsCaughtUp(t *testing.T) {
+	for name, schedule := range map[string]times{
+		"offset": func(t time.Time) time.Time { return every(3 * time.Hour)(t).Add(7 * time.Minute) },
+		"jitter": jittered{every(3 * time.Hour), 10 * time.Minute}.Next,
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFleet(t, schedule, func(t *testing.T, f *fleet) {
+				f.work = busy(20 * time.Minute)
+				a := f.start("a")[0]
+				f.until(6*time.Hour + 15*time.Minute)
+				a.stop()
+				require.Len(t, f.take(), 1)
+				f.start("b")
+				f.until(8 * time.Hour)
+				require.Len(t, f.take(), 1)
+			})
+		})
+	}
+}
+
+// The backoff has grown to ten minutes when a run fails just after the next tick. That tick doesn't
+// wait for the backoff, with or without the record.
+func TestSchedule_FailsAfterTheNextTick(t *testing.T) {
+	for name, permitted := range map[string]string{"record": "job/.once/", "no record": "other"} {
+		t.Run(name, func(t *testing.T) {
+			withFleet(t, hourly, func(t *testing.T, f *fleet) {
+				f.server.addUser(t, "service", "job", "job/.once", permitted)
+				f.work = func(_ context.Context, r run) error {
+					if r.tick > time.Hour {
+						return nil
+					}
+					if r.at > 109*time.Minute {
+						time.Sleep(2*time.Hour + time.Second - r.at)
+					}
+					return errOwn
+				}
+				f.start("a")
+				f.until(2*time.Hour + 12*time.Second)
+				require.Equal(t, hours(2, 2), f.take())
+			})
+		})
+	}
+}
+
+// A job that always fails is tried about 150 times a day, however many replicas there are.
+func TestSchedule_RetriesPerDay(t *testing.T) {
+	withFleet(t, every(24*time.Hour), func(t *testing.T, f *fleet) {
+		f.work = func(context.Context, run) error { return errOwn }
+		f.until(23*time.Hour + 59*time.Minute)
+		f.start("a", "b")
+		f.until(27 * time.Hour)
+		early := f.tries
+		f.until(30 * time.Hour)
+		require.InDelta(t, 150, early+7*(f.tries-early), 15)
+	})
+}
+
+// A user without permission for the record keeps running jobs, and etcd denies one request for each
+// missing permission: the status, the run and the queue.
+func TestJobs_WithoutPermissionForTheRecord(t *testing.T) {
+	for denials, permitted := range map[int64][]string{3: {"job", "job/.once"}, 2: {"job", "job/.once", "job/.once/run"}} {
+		for _, call := range []string{"Schedule", "Once"} {
+			t.Run(call, func(t *testing.T) {
+				behindProxy(t, func(t *testing.T, p *proxy) {
+					p.addUser(t, "service", permitted...)
+					var denied atomic.Int64
+					c, err := locker.NewFromClient(t.Context(), p.etcd(t, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+						err := invoke(ctx, method, req, reply, cc, opts...)
+						if status.Code(err) == codes.PermissionDenied {
+							denied.Add(1)
+						}
+						return err
+					}), 600)
+					require.NoError(t, err)
+					defer c.Close()
+					ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute+30*time.Second)
+					defer cancel()
+					tries := 0
+					work := func(context.Context, int64) error {
+						if tries++; tries%2 == 1 {
+							return errOwn
+						}
+						return nil
+					}
+					if call == "Schedule" {
+						err := c.Schedule(ctx, "job", "v", every(time.Minute), func(ctx context.Context, _ time.Time, token int64) error { return work(ctx, token) })
+						require.ErrorIs(t, err, context.DeadlineExceeded)
+					}
+					for i := 0; call == "Once" && i < 30; i++ { // each tick fails, succeeds, and is skipped
+						c.Once(ctx, "job", "v", time.Now().Add(time.Duration(i/3)), work)
+					}
+					require.Equal(t, 20, tries)
+					require.Equal(t, denials+1, denied.Load()) // the first denial is retried with a new auth token
+				})
+			})
+		}
+	}
 }
