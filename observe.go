@@ -189,7 +189,7 @@ func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logge
 		handler := log.Handler()
 		records := syncutil.NewFeed(ctx, func(r slog.Record, _ int) { handler.Handle(context.Background(), r) })
 		return slog.New(&logHandler{Handler: handler, prefix: prefix, pass: records.Add})
-	case os.Getenv("LOCKER_DEBUG") == "1":
+	case debugEnabled():
 		handler := slog.NewTextHandler(os.Stdout, &slog.HandlerOptions{Level: slog.LevelDebug})
 		return slog.New(&logHandler{Handler: handler, prefix: prefix, pass: func(r slog.Record) { handler.Handle(context.Background(), r) }})
 	}
