@@ -1,0 +1,213 @@
+// Package shard decides which partitions a replica of a Share group starts and stops working on. It
+// sends no requests and never reads the clock.
+//
+// There is no coordinator. Every replica derives its share from the same keys with [keys.ShareOf],
+// and [Balancer.Decide] moves it toward that share. Replicas of different versions run side by side
+// during a deploy, so any change to these rules must work alongside the old ones.
+//
+// Decisions affect only who tries which partition and when. Mutual exclusion comes from the lock
+// that a worker acquires before it starts on its partition.
+package shard
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+const (
+	// settleDelay is how long membership must be stable before partitions move to new replicas, or
+	// a new group starts work. Replicas often start one by one, or exit as soon as their
+	// replacement is up, and without the delay partitions would move repeatedly.
+	settleDelay = 3 * time.Second
+
+	// maxStartupDelay caps a new group's initial wait, because a crash-looping replica can keep
+	// membership from ever being stable.
+	maxStartupDelay = 15 * time.Second
+
+	// takeoverDelay is how long a partition stays free before any replica takes it, even beyond its
+	// share. The replica that should have taken it may be dead, yet it counts as a member until its
+	// lease expires. The delay starts once this replica has acquired its own partitions, which can
+	// take seconds on a busy machine.
+	takeoverDelay = time.Second
+
+	// RecheckInterval is how long the caller waits after a [Decision] with Recheck set.
+	RecheckInterval = takeoverDelay
+)
+
+// A View is what a replica currently knows about its group and its own workers.
+type View struct {
+	Replicas []keys.Replica // all members, including this one, in any order
+	Tokens   map[int]int64  // the fencing token of each locked partition, whoever holds it
+
+	// Workers lists the partitions for which this replica has a worker, in any order. A worker may
+	// not hold its partition's lock: it can still be acquiring it, or be backing off after a
+	// failure.
+	Workers []int
+
+	Acquiring bool // a worker's lock request is still in flight
+}
+
+// A Decision lists the partitions whose workers to start and stop.
+type Decision struct {
+	Start, Stop []int
+	Recheck     bool // decide again after RecheckInterval, even if nothing changes
+}
+
+// A Balancer is the state that one replica carries from each decision to the next.
+type Balancer struct {
+	// These fields never change.
+	joined     int64         // the revision of this replica's membership key
+	began      time.Time     // when this replica joined
+	partitions int           // this replica's partition count
+	ttl        time.Duration // how long a dead replica still counts as a member
+
+	membership int64     // checksum of the replicas, to detect joins and departures
+	settlesAt  time.Time // until then, this replica keeps partitions beyond its share
+	free       int       // number of free partitions
+	freeSince  time.Time // when takeoverDelay last restarted
+}
+
+// New returns the Balancer for a replica that has just created its membership key at revision
+// joined. ttl is the TTL of its lease.
+func New(now time.Time, joined int64, partitions int, ttl time.Duration) Balancer {
+	return Balancer{joined: joined, began: now, partitions: partitions, ttl: ttl}
+}
+
+// Decide returns the Balancer to use next time, and the workers to start and stop now. It is a pure
+// function, and does not modify v.
+func (b Balancer) Decide(now time.Time, v View) (Balancer, Decision) {
+	share := keys.ShareOf(v.Replicas, b.joined)
+	if share == (keys.Share{}) { // the membership key is lost, so the caller is about to stop all workers
+		return b, Decision{}
+	}
+	b.trackMembership(now, v.Replicas)
+	settled := b.settled(now)
+	own, outOfRange := splitWorkers(v.Workers, share)
+	free := b.freePartitions(v, share)
+
+	var d Decision
+	if settled {
+		d.Stop = outOfRange
+	}
+	if settled || b.mayStartEarly(now, v) {
+		missing := share.Size - len(own)
+		able := max(ableToTake(v.Replicas, free), share.Rank+1) // this replica and those ranked before it always count
+		b.trackFree(now, len(free), v.Acquiring)
+		if b.takeoverDue(now) {
+			missing = max(missing, 1+2*len(free)/able) // two replicas try each partition, in case one is dead
+			b.settlesAt = now.Add(2 * b.ttl)           // by then, dead replicas' leases have expired
+		}
+		d.Start = pickToStart(free, missing, share.Rank, able)
+		if settled {
+			d.Stop = append(d.Stop, pickToStop(own, -missing, share, v.Tokens)...)
+		}
+	}
+	d.Recheck = len(free) > 0 || !b.settled(now)
+	return b, d
+}
+
+// trackMembership restarts settleDelay if a replica has joined or left.
+func (b *Balancer) trackMembership(now time.Time, replicas []keys.Replica) {
+	var sum int64
+	for _, r := range replicas {
+		sum += r.Joined
+	}
+	if sum != b.membership {
+		b.membership, b.settlesAt = sum, now.Add(settleDelay)
+	}
+}
+
+// settled reports whether this replica may give up partitions.
+func (b *Balancer) settled(now time.Time) bool { return !now.Before(b.settlesAt) }
+
+// splitWorkers separates the workers that count toward a replica's share from those whose
+// partitions are reserved for replicas with a smaller partition count.
+func splitWorkers(workers []int, share keys.Share) (own, outOfRange []int) {
+	own = make([]int, 0, len(workers))
+	for _, partition := range workers {
+		if partition >= share.From {
+			own = append(own, partition)
+		} else {
+			outOfRange = append(outOfRange, partition)
+		}
+	}
+	return own, outOfRange
+}
+
+// freePartitions returns, in ascending order, the partitions in this replica's range that have
+// neither a lock nor a local worker.
+func (b *Balancer) freePartitions(v View, share keys.Share) (free []int) {
+	hasWorker := make([]bool, b.partitions)
+	for _, partition := range v.Workers {
+		hasWorker[partition] = true
+	}
+	for partition := share.From; partition < b.partitions; partition++ {
+		if !hasWorker[partition] && v.Tokens[partition] == 0 {
+			free = append(free, partition)
+		}
+	}
+	return free
+}
+
+// mayStartEarly reports whether this replica may start workers before membership has settled. Only
+// a new group, in which no partition is locked yet, has to wait.
+func (b *Balancer) mayStartEarly(now time.Time, v View) bool {
+	return len(v.Tokens) > 0 || now.Sub(b.began) >= maxStartupDelay
+}
+
+// ableToTake returns how many replicas know about all the free partitions, which are in ascending
+// order. It is less than len(replicas) only during a deploy that changes the partition count.
+func ableToTake(replicas []keys.Replica, free []int) (n int) {
+	for _, r := range replicas {
+		if len(free) == 0 || r.Knows > free[len(free)-1] {
+			n++
+		}
+	}
+	return n
+}
+
+// trackFree restarts takeoverDelay if the number of free partitions has changed, or if this replica
+// is still acquiring partitions, because the others may be just as slow.
+func (b *Balancer) trackFree(now time.Time, free int, acquiring bool) {
+	if free != b.free || acquiring {
+		b.free, b.freeSince = free, now
+	}
+}
+
+// takeoverDue reports whether partitions have been free for so long that this replica should take
+// some beyond its share.
+func (b *Balancer) takeoverDue(now time.Time) bool {
+	return b.free > 0 && now.Sub(b.freeSince) >= takeoverDelay
+}
+
+// pickToStart returns up to n of the free partitions. To avoid collisions, each of the able
+// replicas starts at a different offset, determined by its rank, and wraps around at the end.
+func pickToStart(free []int, n, rank, able int) []int {
+	if n <= 0 {
+		return nil
+	}
+	first := len(free) * rank / able
+	return slices.Concat(free[first:], free[:first])[:min(n, len(free))]
+}
+
+// pickToStop returns up to n of a replica's own partitions, newest first. A replica that restarts
+// thus gets its old partitions back, because those are the ones that the others acquired most
+// recently. pickToStop reorders own.
+func pickToStop(own []int, n int, share keys.Share, tokens map[int]int64) (stop []int) {
+	if n <= 0 {
+		return nil
+	}
+	// A worker without a lock, such as one that is backing off after a failure, counts as newest.
+	token := func(partition int) int64 { return cmp.Or(tokens[partition], math.MaxInt64) }
+	slices.SortFunc(own, func(a, b int) int { return cmp.Compare(token(b), token(a)) })
+	for _, partition := range own {
+		if len(stop) < n && partition < share.Common { // replicas with smaller shares may not know the higher partitions
+			stop = append(stop, partition)
+		}
+	}
+	return stop
+}
