@@ -56,7 +56,7 @@ func (c Client) Once(ctx context.Context, name, value string, tick time.Time, fn
 	waiting, cancel := c.waiting(ctx)
 	defer cancel()
 	began := time.Now()
-	r, err := c.lockUnless(waiting, name, value, tick)
+	r, err := c.lockUnlessFinished(waiting, name, value, tick)
 	if r.Msg != Success {
 		return false, wrap("run once", name, c.withErrOf(waiting, began, err))
 	}
@@ -66,7 +66,7 @@ func (c Client) Once(ctx context.Context, name, value string, tick time.Time, fn
 		end()
 		err = join(err, release())
 	}()
-	job, finished, err := c.finished(inner, name, tick, keys.RecordKeys) // another client may have completed it since lockUnless checked
+	job, finished, err := c.finished(inner, name, tick, keys.RecordKeys) // another client may have completed it since lockUnlessFinished checked
 	if finished || err != nil {
 		return false, wrap("run once", name, err)
 	}
@@ -88,10 +88,10 @@ func (c Client) Once(ctx context.Context, name, value string, tick time.Time, fn
 	return true, nil
 }
 
-// lockUnless acquires a job's lock, unless the tick has already been completed. It polls instead of
+// lockUnlessFinished acquires a job's lock, unless the tick has already been completed. It polls instead of
 // queuing, because a queue would hand the lock to every caller in turn only for each to find the
 // tick complete. Once it is waiting, it survives etcd outages.
-func (c Client) lockUnless(ctx context.Context, name, value string, tick time.Time) (r Report, err error) {
+func (c Client) lockUnlessFinished(ctx context.Context, name, value string, tick time.Time) (r Report, err error) {
 	retrier := c.core.NewRetrier(c.prefix + name)
 	var obstacle error // why the last attempt failed; nil until the wait begins
 	for pause := etcd.MinBackoff; ; pause = min(2*pause, maxPoll) {
@@ -113,7 +113,7 @@ func (c Client) lockUnless(ctx context.Context, name, value string, tick time.Ti
 		case c.core.Closed(): // Sleep no longer blocks, so retrying would spin
 			return r, ErrClosed
 		case ctx.Err() == nil:
-			if _, goesOn := retrier.Backoff(err); !goesOn {
+			if _, retry := retrier.Backoff(err); !retry {
 				return r, err
 			}
 			obstacle = err
@@ -264,8 +264,8 @@ func (c Client) Schedule(ctx context.Context, name, value string, schedule inter
 	return wrap("schedule", name, j.loop(ctx, schedule.Next))
 }
 
-// errNoTime is returned when a schedule has no more ticks.
-var errNoTime = errors.New("schedule has no more ticks")
+// errNoMoreTicks is returned when a schedule has no more ticks.
+var errNoMoreTicks = errors.New("schedule has no more ticks")
 
 // A job is the state of one Schedule call. It executes the decisions made by package schedule.
 type job struct {
@@ -293,7 +293,7 @@ func (j *job) loop(ctx context.Context, next func(time.Time) time.Time) error {
 		case err == nil:
 			j.retrier.Accepted()
 			late = false
-		case !j.survives(err):
+		case !j.shouldRetry(err):
 			return err
 		case !late:
 			j.core.Log().Warn("locker: scheduled run may be delayed", "name", j.name, "cause", err)
@@ -303,10 +303,10 @@ func (j *job) loop(ctx context.Context, next func(time.Time) time.Time) error {
 	}
 }
 
-// survives reports whether the job continues after an error.
-func (j *job) survives(err error) bool {
+// shouldRetry reports whether the job continues after an error.
+func (j *job) shouldRetry(err error) bool {
 	_, ok := j.retrier.Backoff(err)
-	return ok && !errors.Is(err, errNoTime) && !errors.Is(err, protocol.ErrForeignKey)
+	return ok && !errors.Is(err, errNoMoreTicks) && !errors.Is(err, protocol.ErrForeignKey)
 }
 
 // step executes one decision and returns how long to sleep before the next.
@@ -317,7 +317,7 @@ func (j *job) step(ctx context.Context) (pause time.Duration, err error) {
 	case err != nil:
 		return soon, err
 	case d.Action == schedule.Stop:
-		return 0, fmt.Errorf("%w after %v", errNoTime, d.Tick)
+		return 0, fmt.Errorf("%w after %v", errNoMoreTicks, d.Tick)
 	case d.Action == schedule.Wait: // wake up every minute, in case the clock is adjusted
 		return min(time.Until(d.Until), time.Minute) + rand.N(maxSpread), nil
 	case held:
@@ -361,7 +361,7 @@ func (j *job) decide(ctx context.Context) (d schedule.Decision, held bool, err e
 func (j *job) act(outer context.Context, r Report) (failed bool, err error) {
 	ctx, cancel := r.Context(outer)
 	defer cancel()
-	retry := func(err error) bool { return outer.Err() == nil && j.survives(err) }
+	retry := func(err error) bool { return outer.Err() == nil && j.shouldRetry(err) }
 	d, _, err := j.decide(ctx)
 	switch {
 	case err == nil && d.Action == schedule.Record:
