@@ -26,9 +26,9 @@ const slack = 500 * time.Millisecond
 // calls are the calls with the name of a lock. Each returns its error. Those that acquire locks
 // must not succeed.
 var calls = map[string]func(c locker.Client, name, value string) error{
-	"Lock": func(c locker.Client, name, value string) error { return refused(c.Lock(name, value, nil)) },
+	"Lock": func(c locker.Client, name, value string) error { return reportErr(c.Lock(name, value, nil)) },
 	"LockWait": func(c locker.Client, name, value string) error {
-		return refused(c.LockWait(context.Background(), name, value, nil))
+		return reportErr(c.LockWait(context.Background(), name, value, nil))
 	},
 	"Do": func(c locker.Client, name, value string) error {
 		return c.Do(context.Background(), name, value, notLocked)
@@ -54,7 +54,7 @@ var calls = map[string]func(c locker.Client, name, value string) error{
 	},
 	"Unlock":  func(c locker.Client, name, _ string) error { return c.Unlock(name, nil) },
 	"Get":     func(c locker.Client, name, _ string) error { _, err := c.Get(name); return err },
-	"Inspect": func(c locker.Client, name, _ string) error { return refused(c.Inspect(name)) },
+	"Inspect": func(c locker.Client, name, _ string) error { return reportErr(c.Inspect(name)) },
 	"Watch":   func(c locker.Client, name, _ string) error { return c.Watch(name, make(chan string), nil) },
 }
 
@@ -62,7 +62,7 @@ func notLocked(context.Context, int64) error { panic("fn runs without the lock")
 
 // refused returns the error of a Report, or another one if anything in the Report says that the
 // lock was acquired or is free.
-func refused(r locker.Report) error {
+func reportErr(r locker.Report) error {
 	if r.Msg != locker.Fail || r.Held() || r.Token != 0 {
 		return fmt.Errorf("unexpected report: %+v", r)
 	}
@@ -71,7 +71,7 @@ func refused(r locker.Report) error {
 }
 
 // The text of an error names the package and the lock once.
-func TestErrorTexts(t *testing.T) {
+func TestErrorMessages(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		mustLock(t, server.NewClient(), "name", "worker 1")
 		c := server.NewClient()
@@ -117,7 +117,7 @@ func TestClosedClient(t *testing.T) {
 		r := mustLock(t, closed, "name", "v")
 		require.NoError(t, twin.Close())
 		require.False(t, r.Held())
-		require.NoError(t, closed.Close(), "the result of the first call")
+		require.NoError(t, closed.Close(), "a second Close should return the first result")
 
 		ctx, cancel := context.WithCancel(t.Context())
 		ended, err := locker.NewFromClient(ctx, server.Etcd(), 15)
@@ -125,7 +125,7 @@ func TestClosedClient(t *testing.T) {
 		r = mustLock(t, ended, "name", "v")
 		cancel()
 		<-r.Done
-		require.NoError(t, ended.Close(), "it waits for the end")
+		require.NoError(t, ended.Close(), "Close should wait for the shutdown in progress")
 		mustLock(t, server.NewClient(), "name", "v")
 
 		for _, c := range []locker.Client{closed, ended, {}} {
@@ -149,7 +149,7 @@ func TestClose_AtADeadline(t *testing.T) {
 		defer cancel()
 		var waits []<-chan error
 		for range 100 {
-			waits = append(waits, start(func() error { return refused(c.LockWait(ctx, "name", "v", nil)) }))
+			waits = append(waits, start(func() error { return reportErr(c.LockWait(ctx, "name", "v", nil)) }))
 		}
 		<-ctx.Done()
 		c.Close()
@@ -192,8 +192,8 @@ func TestNoAnswer_Deadline(t *testing.T) {
 			_, err := c.TryDo(ctx, "b", "v", notLocked)
 			return err
 		})
-		check("Semaphore.Lock", func(ctx context.Context, c locker.Client) error { return refused(c.Semaphore("b", 2).Lock(ctx, "v")) })
-		check("WriteLock.Lock", func(ctx context.Context, c locker.Client) error { return refused(c.WriteLock("b").Lock(ctx, "v")) })
+		check("Semaphore.Lock", func(ctx context.Context, c locker.Client) error { return reportErr(c.Semaphore("b", 2).Lock(ctx, "v")) })
+		check("WriteLock.Lock", func(ctx context.Context, c locker.Client) error { return reportErr(c.WriteLock("b").Lock(ctx, "v")) })
 		require.ErrorIs(t, c.WaitAtMost(limit).Lock("b", "v", nil).Err, locker.ErrNoAnswer)
 	})
 }
@@ -282,7 +282,7 @@ func TestNoAnswer_DeadlineOfNew(t *testing.T) {
 
 // Another client had the lock before the outage, and goroutines wait for it all the time. That does
 // not explain a long wait any more.
-func TestNoAnswer_TakenBefore(t *testing.T) {
+func TestNoAnswer_HeldBeforeTheOutage(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		mustLock(t, server.NewClient(), "name", "v")
@@ -312,7 +312,7 @@ func TestNoAnswer_TakenBefore(t *testing.T) {
 
 // A program passes a ctx with a timeout that is for the connection only. The errors of later calls
 // say why the client is closed.
-func TestErrClosed_CtxHasEnded(t *testing.T) {
+func TestErrClosed_ContextCanceled(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		ctx, cancel := context.WithCancel(t.Context())
 		ended, err := locker.NewFromClient(ctx, server.Etcd(), 15)

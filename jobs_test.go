@@ -82,7 +82,7 @@ func TestOnce_RunsUntilATickHasFinished(t *testing.T) {
 			server.Delete("name")
 			return nil
 		})
-		require.ErrorIs(t, err, locker.ErrLost, "the lock was lost before the end")
+		require.ErrorIs(t, err, locker.ErrLost, "the lock was lost during the run")
 		require.True(t, ran)
 		ran, err = b.Once(t.Context(), "name", "v", tick, count(&runs))
 		require.NoError(t, err)
@@ -142,12 +142,12 @@ func TestOnce_NotConfirmed(t *testing.T) {
 		require.Zero(t, c.Stats().Held)
 		server.Thaw()
 		time.Sleep(time.Second)
-		mustLock(t, server.NewClient(), "name", "the release has gone on")
+		mustLock(t, server.NewClient(), "name", "released in the background")
 	})
 }
 
 // Once ends with its ctx while etcd is silent.
-func TestOnce_CtxEndsWhileEtcdIsSilent(t *testing.T) {
+func TestOnce_DeadlineWhileEtcdIsUnresponsive(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		server.Freeze()
@@ -203,7 +203,7 @@ func TestOnce_LostAndHeldAgain(t *testing.T) {
 		require.NoError(t, next.Unlock())
 		ran, err = server.NewClient().Once(t.Context(), "name", "v", tick, count(&runs))
 		require.NoError(t, err)
-		require.True(t, ran, "the tick has not finished")
+		require.True(t, ran, "the tick should not be complete")
 	})
 }
 
@@ -229,7 +229,7 @@ func TestOnce_CostOfManyClients(t *testing.T) {
 		before := revision()
 		calling.Wait()
 		require.Equal(t, 1, runs)
-		require.LessOrEqual(t, revision()-before, int64(6), "the lock, the tick and the release")
+		require.LessOrEqual(t, revision()-before, int64(6), "only the lock, the record and the release should be written")
 	})
 }
 
@@ -250,7 +250,7 @@ func TestOnce_CostOfWaiting(t *testing.T) {
 }
 
 // A wait that ends with ctx runs nothing, and names the holder.
-func TestOnce_CtxEndsDuringTheWait(t *testing.T) {
+func TestOnce_DeadlineDuringTheWait(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		mustLock(t, server.NewClient(), "name", "worker 7")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -265,7 +265,7 @@ func TestOnce_CtxEndsDuringTheWait(t *testing.T) {
 
 // Etcd is silent for a while during a wait. If the wait ends then, the outage is the reason, and
 // later the holder.
-func TestOnce_CtxEndsAfterAnOutage(t *testing.T) {
+func TestOnce_DeadlineAfterAnOutage(t *testing.T) {
 	for ends, outage := range map[time.Duration]bool{10 * time.Second: true, 30 * time.Second: false} {
 		t.Run(ends.String(), func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
@@ -330,7 +330,7 @@ func TestOnce_Key(t *testing.T) {
 }
 
 // A wrong clock, or a key of another program, must not stop a job silently.
-func TestOnce_Refuses(t *testing.T) {
+func TestOnce_InvalidTick(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, etcd, now := server.NewClient(), server.Etcd(), time.Now()
 		for _, tick := range []time.Time{{}, time.Unix(0, 0), time.Unix(-1<<40, 0), now.Add(time.Hour + time.Second)} {
@@ -347,7 +347,7 @@ func TestOnce_Refuses(t *testing.T) {
 			require.False(t, ran)
 			resp, err := etcd.Get(t.Context(), name+"/.once")
 			require.NoError(t, err)
-			require.Equal(t, stored, string(resp.Kvs[0].Value), "the key of another program stays as it is")
+			require.Equal(t, stored, string(resp.Kvs[0].Value), "another program's key should not be modified")
 		}
 		mustLock(t, c, "lock/.once", "v")
 		_, err := c.Once(t.Context(), "lock", "v", now, notLocked)
@@ -356,12 +356,12 @@ func TestOnce_Refuses(t *testing.T) {
 }
 
 // times is a schedule. It returns the next time after a given one.
-type times func(time.Time) time.Time
+type scheduleFunc func(time.Time) time.Time
 
-func (f times) Next(t time.Time) time.Time { return f(t) }
+func (f scheduleFunc) Next(t time.Time) time.Time { return f(t) }
 
 // every returns a schedule whose times are multiples of d.
-func every(d time.Duration) times {
+func every(d time.Duration) scheduleFunc {
 	return func(t time.Time) time.Time { return t.Truncate(d).Add(d) }
 }
 
@@ -370,10 +370,10 @@ var hourly = every(time.Hour)
 // A fleet is a job, and the replicas that call Schedule with it. Tests begin at midnight of
 // 2000-01-01.
 type fleet struct {
-	t      *testing.T
-	server *proxy
-	began  time.Time
-	times  times
+	t        *testing.T
+	server   *proxy
+	began    time.Time
+	schedule scheduleFunc
 
 	work func(ctx context.Context, r run) error // may be nil
 
@@ -392,13 +392,13 @@ type run struct {
 var errKilled = errors.New("the process was killed")
 
 // withFleet runs a test in virtual time.
-func withFleet(t *testing.T, schedule times, test func(t *testing.T, f *fleet)) {
+func withFleet(t *testing.T, schedule scheduleFunc, test func(t *testing.T, f *fleet)) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		// The clients renew their leases for ever, so synctest does not notice that a test is
 		// stuck.
 		defer time.AfterFunc(2*365*24*time.Hour, func() { panic(t.Name() + " is stuck") }).Stop()
 		p.ttl = 600 // in hours of virtual time, most of the work would be renewals
-		f := &fleet{t: t, server: p, began: time.Now(), times: schedule}
+		f := &fleet{t: t, server: p, began: time.Now(), schedule: schedule}
 		test(t, f)
 		f.mu.Lock()
 		defer f.mu.Unlock()
@@ -441,7 +441,7 @@ func (f *fleet) startAt(name string, clock etcdtest.Clock) *replica {
 	})
 	f.t.Cleanup(r.stop)
 	go func() {
-		r.ended <- c.Schedule(ctx, "job", name, times(clock.Schedule(f.times)), func(ctx context.Context, tick time.Time, _ int64) error {
+		r.ended <- c.Schedule(ctx, "job", name, scheduleFunc(clock.Schedule(f.schedule)), func(ctx context.Context, tick time.Time, _ int64) error {
 			return f.run(ctx, run{name, clock.Tick(tick).Sub(f.began), time.Since(f.began)})
 		})
 		close(r.ended)
@@ -562,7 +562,7 @@ func TestSchedule_LockIsLost(t *testing.T) {
 func TestSchedule_CostOfWaiting(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		c := p.newClient(t)
-		start(func() error { return lasting["Schedule"](t.Context(), c, nil) })
+		start(func() error { return longRunning["Schedule"](t.Context(), c, nil) })
 		time.Sleep(time.Minute)
 		mustLock(t, p.newClient(t), "job", "another replica")
 		time.Sleep(10 * time.Minute)
@@ -588,7 +588,7 @@ func TestSchedule_FinishedMeanwhile(t *testing.T) {
 		defer c.Close()
 		start(func() error {
 			return c.Schedule(t.Context(), "job", "slow", hourly, func(_ context.Context, tick time.Time, _ int64) error {
-				t.Error("the run has finished: ", tick)
+				t.Error("ran a completed tick: ", tick)
 				return nil
 			})
 		})
@@ -629,7 +629,7 @@ func TestSchedule_FailedMeanwhile(t *testing.T) {
 }
 
 // A deployment ends a replica during its run. That is no failure of the job.
-func TestSchedule_CtxEndsDuringTheRun(t *testing.T) {
+func TestSchedule_CanceledDuringTheRun(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		ctx, cancel := context.WithCancel(t.Context())
 		require.ErrorIs(t, p.newClient(t).Schedule(ctx, "job", "v", hourly, func(ctx context.Context, _ time.Time, _ int64) error {
@@ -701,7 +701,7 @@ func TestSchedule_Late(t *testing.T) {
 }
 
 // One run stands for all times that have passed during a long one, or while no replica was running.
-func TestSchedule_OneForSeveral(t *testing.T) {
+func TestSchedule_CoalescesMissedTicks(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(context.Context, run) error {
 			if f.tries == 1 {
@@ -722,7 +722,7 @@ func TestSchedule_OneForSeveral(t *testing.T) {
 
 // Etcd refuses requests for some seconds when a run has ended. The run counts, and the client does
 // not flood etcd meanwhile.
-func TestSchedule_RefusedAtTheEnd(t *testing.T) {
+func TestSchedule_RejectedAtTheEnd(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		var requests atomic.Int64
 		c, err := locker.NewFromClient(t.Context(), p.etcd(t, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -734,29 +734,29 @@ func TestSchedule_RefusedAtTheEnd(t *testing.T) {
 		defer c.Close()
 		ctx, cancel := context.WithTimeout(t.Context(), 119*time.Minute)
 		defer cancel()
-		runs, refused := 0, make(chan int64, 1)
+		runs, rejected := 0, make(chan int64, 1)
 		require.ErrorIs(t, c.Schedule(ctx, "job", "v", hourly, func(context.Context, time.Time, int64) error {
 			runs++
 			requests.Store(0)
-			p.refuse(codes.PermissionDenied)
+			p.reject(codes.PermissionDenied)
 			time.AfterFunc(3*time.Second, func() {
-				refused <- requests.Load()
-				p.refuse(codes.OK)
+				rejected <- requests.Load()
+				p.reject(codes.OK)
 			})
 			return nil
 		}), context.DeadlineExceeded)
 		require.Equal(t, 1, runs)
-		require.Less(t, <-refused, int64(50))
+		require.Less(t, <-rejected, int64(50))
 	})
 }
 
 // Etcd refuses to store that a run is done, and ctx ends. Schedule returns at once.
-func TestSchedule_RefusedUntilCtxEnds(t *testing.T) {
+func TestSchedule_RejectedUntilCanceled(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		ctx, cancel := context.WithCancel(t.Context())
 		var canceled time.Time
 		require.ErrorIs(t, p.newClient(t).Schedule(ctx, "job", "v", hourly, func(context.Context, time.Time, int64) error {
-			p.refuse(codes.PermissionDenied)
+			p.reject(codes.PermissionDenied)
 			time.AfterFunc(time.Second, func() {
 				canceled = time.Now()
 				cancel()
@@ -783,15 +783,15 @@ func TestSchedule_FailedRun(t *testing.T) {
 		require.Equal(t, hours(3, 4), f.take())
 		for i, at := range tries[:len(tries)-2] {
 			pause := tries[i+1] - at
-			require.GreaterOrEqual(t, pause, min(time.Second<<i, maxPause, untilNextHour(at)), i)
-			require.Less(t, pause, min(time.Second<<i, maxPause)+11*time.Second, i)
+			require.GreaterOrEqual(t, pause, min(time.Second<<i, maxBackoff, untilNextHour(at)), i)
+			require.Less(t, pause, min(time.Second<<i, maxBackoff)+11*time.Second, i)
 		}
 		require.Less(t, len(tries), 30)
 	})
 }
 
 // The pause after a run that has failed ends at the next scheduled time.
-func TestSchedule_FailsAtEachTime(t *testing.T) {
+func TestSchedule_FailsAtEachTick(t *testing.T) {
 	const interval = 5 * time.Minute
 	withFleet(t, every(interval), func(t *testing.T, f *fleet) {
 		begun := map[time.Duration]time.Duration{} // the first try of each tick
@@ -812,7 +812,7 @@ func TestSchedule_FailsAtEachTime(t *testing.T) {
 
 // A run fails just before the next scheduled time. The replica learns that its failure is stored
 // only after that time, and runs the job for it at once.
-func TestSchedule_FailsBeforeTheNextTime(t *testing.T) {
+func TestSchedule_FailsBeforeTheNextTick(t *testing.T) {
 	const interval = 5 * time.Minute
 	withFleet(t, every(interval), func(t *testing.T, f *fleet) {
 		var begun []time.Duration
@@ -868,7 +868,7 @@ func TestSchedule_FailsAgain(t *testing.T) {
 }
 
 // maxPause is the longest pause after a run that has failed.
-const maxPause = 10 * time.Minute
+const maxBackoff = 10 * time.Minute
 
 func untilNextHour(at time.Duration) time.Duration { return time.Hour - at%time.Hour }
 
@@ -885,7 +885,7 @@ func TestSchedule_Interval(t *testing.T) {
 }
 
 // A change of summer time moves no run and leaves none out, if the schedule has a time on that day.
-func TestSchedule_SummerTime(t *testing.T) {
+func TestSchedule_DaylightSavingTime(t *testing.T) {
 	helsinki, err := time.LoadLocation("Europe/Helsinki")
 	require.NoError(t, err)
 	nightly := func(t time.Time) time.Time {
@@ -920,7 +920,7 @@ func TestSchedule_FirstRun(t *testing.T) {
 		a := f.start("a")[0]
 		f.until(time.Minute)
 		a.stop()
-		require.Zero(t, f.tries, "the first run is at the next time")
+		require.Zero(t, f.tries, "the first run should wait for the next tick")
 		f.until(90 * time.Minute)
 		f.start("b")
 		time.Sleep(time.Minute)
@@ -935,7 +935,7 @@ func TestSchedule_Changed(t *testing.T) {
 		a := f.start("a")[0]
 		f.until(time.Hour + 40*time.Minute)
 		a.stop()
-		f.times = func(t time.Time) time.Time { return hourly(t.Add(30 * time.Minute)).Add(-30 * time.Minute) }
+		f.schedule = func(t time.Time) time.Time { return hourly(t.Add(30 * time.Minute)).Add(-30 * time.Minute) }
 		b := f.start("b")[0]
 		f.until(2 * time.Hour)
 		require.Equal(t, hours(1, 1), f.take())
@@ -957,10 +957,10 @@ func TestSchedule_ChangedWhileAClockIsAhead(t *testing.T) {
 		f.until(52 * time.Minute)
 		old.stop()
 		require.Equal(t, hours(1, 1), f.take())
-		f.times = func(t time.Time) time.Time { return hourly(t.Add(30 * time.Minute)).Add(-30 * time.Minute) }
+		f.schedule = func(t time.Time) time.Time { return hourly(t.Add(30 * time.Minute)).Add(-30 * time.Minute) }
 		f.start("new")
 		f.until(54 * time.Minute)
-		f.times = hourly
+		f.schedule = hourly
 		f.startAt("old", ahead)
 		f.until(58 * time.Minute)
 		require.Empty(t, f.take())
@@ -969,8 +969,8 @@ func TestSchedule_ChangedWhileAClockIsAhead(t *testing.T) {
 
 // The times of a schedule like "@every 1h" depend on the last run. It is the same schedule after a
 // restart, and makes up for a time that has passed.
-func TestSchedule_RelativeTimes(t *testing.T) {
-	relative := times(func(t time.Time) time.Time { return t.Truncate(time.Second).Add(time.Hour) })
+func TestSchedule_RelativeTicks(t *testing.T) {
+	relative := scheduleFunc(func(t time.Time) time.Time { return t.Truncate(time.Second).Add(time.Hour) })
 	withFleet(t, relative, func(t *testing.T, f *fleet) {
 		a := f.start("a")[0]
 		f.until(90 * time.Minute)
@@ -1081,7 +1081,7 @@ func TestSchedule_ClockFarBehind(t *testing.T) {
 }
 
 // Schedule ends with ctx and with the client.
-func TestSchedule_Ends(t *testing.T) {
+func TestSchedule_Returns(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		idle := func(context.Context, time.Time, int64) error { panic("there is nothing to run") }
 		c := server.NewClient()
@@ -1096,7 +1096,7 @@ func TestSchedule_Ends(t *testing.T) {
 }
 
 // Schedule ends after the last time of the schedule.
-func TestSchedule_LastTime(t *testing.T) {
+func TestSchedule_LastTick(t *testing.T) {
 	withFleet(t, func(t time.Time) time.Time {
 		if next := hourly(t); next.Hour() <= 3 && next.Day() == 1 {
 			return next
@@ -1173,7 +1173,7 @@ func TestSchedule_ByHand(t *testing.T) {
 
 // An operator takes the lock away during a run. When the run ends, the client learns that from
 // etcd, and others of its goroutines can acquire the lock at once.
-func TestSchedule_LockTakenDuringARun(t *testing.T) {
+func TestSchedule_LockDeletedDuringARun(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		ran := make(chan time.Time, 1)
@@ -1207,7 +1207,7 @@ func TestSchedule_ByHandAfterFailures(t *testing.T) {
 				}
 				require.Less(t, f.tries, 30)
 				f.until(4 * time.Hour)
-				require.Len(t, tried, len(replicas), "each replica has a part of the runs")
+				require.Len(t, tried, len(replicas), "every replica should get a turn")
 			})
 		})
 	}
@@ -1278,7 +1278,7 @@ func TestSchedule_Record(t *testing.T) {
 
 		f.until(150 * time.Minute)
 		a.stop()
-		f.times = every(24 * time.Hour)
+		f.schedule = every(24 * time.Hour)
 		f.start("b")
 		f.until(179 * time.Minute)
 		record = f.server.record(t)
@@ -1366,7 +1366,7 @@ func TestSchedule_Jitter(t *testing.T) {
 
 // A deploy interrupts a run of a schedule with an offset or with jitter.
 func TestSchedule_DelayedTickIsCaughtUp(t *testing.T) {
-	for name, schedule := range map[string]times{
+	for name, schedule := range map[string]scheduleFunc{
 		"offset": func(t time.Time) time.Time { return every(3 * time.Hour)(t).Add(7 * time.Minute) },
 		"jitter": jittered{every(3 * time.Hour), 10 * time.Minute}.Next,
 	} {

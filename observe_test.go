@@ -206,7 +206,7 @@ func TestWithObserver_Slow(t *testing.T) {
 		require.Zero(t, missed)
 		mustLock(t, c, "name", "v")
 		synctest.Wait()
-		require.Equal(t, 51, missed, "the next event tells it")
+		require.Equal(t, 51, missed, "the next event should report the missed ones")
 	})
 }
 

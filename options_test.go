@@ -50,7 +50,7 @@ func TestWithPrefix(t *testing.T) {
 
 // The client outlives new authorities, and new certificates of etcd and of its own. It cannot
 // connect while a file is half written.
-func TestUseCertificates_Replaced(t *testing.T) {
+func TestUseCertificates_Rotation(t *testing.T) {
 	clients := make(chan string, 1000) // the names in their certificates
 	var server atomic.Pointer[tls.Config]
 	trust := func(a certs.Authority) {
@@ -102,11 +102,11 @@ func TestUseCertificates_Replaced(t *testing.T) {
 
 // The host of each endpoint must be in the certificate of the member.
 func TestUseCertificates_Hosts(t *testing.T) {
-	authority := certs.NewAuthority(t)
-	files := authority.IssueFiles(t, t.TempDir(), "client")
+	ca := certs.NewAuthority(t)
+	files := ca.IssueFiles(t, t.TempDir(), "client")
 	socket := t.TempDir() + "/socket"
 	member := func(hosts ...string) *tls.Config {
-		return &tls.Config{Certificates: []tls.Certificate{authority.Issue(t, "etcd", hosts...)}}
+		return &tls.Config{Certificates: []tls.Certificate{ca.Issue(t, "etcd", hosts...)}}
 	}
 	port := func(member *tls.Config) string {
 		_, port, _ := strings.Cut(serve(t, member), ":")
@@ -139,7 +139,7 @@ func TestUseCertificates_Hosts(t *testing.T) {
 		require.NoError(t, err)
 		defer etcd.Close()
 		if c.reason != "" {
-			require.ErrorContains(t, refusal(func(timeout time.Duration) error {
+			require.ErrorContains(t, connectError(func(timeout time.Duration) error {
 				_, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(timeout))
 				return err
 			}), c.reason)
@@ -345,7 +345,7 @@ func TestUsePassword_OtherLogins(t *testing.T) {
 // A password changes in etcd first, and 80 s later where UsePassword reads it. The calls of a
 // service that last go on then. At the start, a wrong password is an error.
 func TestUsePassword_EtcdFirst(t *testing.T) {
-	for what, call := range lastingAndShare {
+	for what, call := range longRunningAndShare {
 		t.Run(what, func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
 				root := addServiceUser(t, server, "first")
@@ -397,7 +397,7 @@ func TestUsePassword_NeverAccepted(t *testing.T) {
 		mustLock(t, server.NewClient(), "name", "another client")
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 		defer cancel()
-		ended := start(func() error { return lasting["Lead"](ctx, client, nil) })
+		ended := start(func() error { return longRunning["Lead"](ctx, client, nil) })
 		time.Sleep(time.Minute)
 		addServiceUser(t, server, "password")
 		require.ErrorIs(t, <-ended, rpctypes.ErrAuthFailed)
@@ -410,13 +410,13 @@ func TestUseLogin(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		root := addServiceUser(t, server, "password")
 		var n atomic.Int64
-		present := func(context.Context) (string, string, error) {
+		current := func(context.Context) (string, string, error) {
 			name := fmt.Sprint("v-", n.Load())
 			return name, "password of " + name, nil
 		}
 		next := func() {
 			n.Add(1)
-			user, password, _ := present(t.Context())
+			user, password, _ := current(t.Context())
 			_, err := root.UserAdd(t.Context(), user, password)
 			require.NoError(t, err)
 			_, err = root.UserGrantRole(t.Context(), user, "root")
@@ -424,13 +424,13 @@ func TestUseLogin(t *testing.T) {
 		}
 		next()
 		config := server.Config()
-		require.NoError(t, locker.UseLogin(&config, present))
+		require.NoError(t, locker.UseLogin(&config, current))
 		client, err := locker.NewFromConfig(t.Context(), config, 15)
 		require.NoError(t, err)
 		defer client.Close()
 		held := mustLock(t, client, "held", "v")
 		for range 5 {
-			last, _, _ := present(t.Context())
+			last, _, _ := current(t.Context())
 			next()
 			time.Sleep(time.Minute)
 			_, err = root.UserDelete(t.Context(), last)
@@ -442,7 +442,7 @@ func TestUseLogin(t *testing.T) {
 	})
 }
 
-func TestUsePassword_Refuses(t *testing.T) {
+func TestUsePassword_InvalidArguments(t *testing.T) {
 	errStore := errors.New("no such secret")
 	constant := func(text string, err error) func(context.Context) (string, error) {
 		return func(context.Context) (string, error) { return text, err }

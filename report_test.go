@@ -51,7 +51,7 @@ func TestReport_End(t *testing.T) {
 		"release":             {func(_ *lockertest.Server, c locker.Client) { c.Unlock("name", nil) }, locker.ErrReleased, ""},
 		"close":               {func(_ *lockertest.Server, c locker.Client) { c.Close() }, locker.ErrClosed, ""},
 		"deletion of the key": {func(s *lockertest.Server, _ locker.Client) { s.Delete("name") }, locker.ErrLost, "deleted or overwritten"},
-		"end of the lease":    {func(s *lockertest.Server, _ locker.Client) { s.ExpireLeases() }, locker.ErrLost, "lease"},
+		"lease expiry":        {func(s *lockertest.Server, _ locker.Client) { s.ExpireLeases() }, locker.ErrLost, "lease"},
 		"outage":              {func(s *lockertest.Server, _ locker.Client) { s.Freeze() }, locker.ErrLost, "could not be renewed in time"},
 	} {
 		t.Run(what, func(t *testing.T) {
@@ -112,7 +112,7 @@ func TestReport_Context(t *testing.T) {
 		require.NoError(t, r.Unlock())
 		ctx, cancel = r.Context(t.Context())
 		defer cancel()
-		require.Equal(t, locker.ErrReleased, context.Cause(ctx), "it ends before Context returns")
+		require.Equal(t, locker.ErrReleased, context.Cause(ctx), "the context should be canceled before Context returns")
 	})
 }
 
@@ -247,15 +247,15 @@ func TestReportFromContext_Nested(t *testing.T) {
 				return other.Do(ctx, "a", "v", func(ctx context.Context, inner int64) error {
 					require.Equal(t, inner, locker.ReportFromContext(ctx, "a").Token)
 					for _, missing := range []string{"", "c", "other/a"} {
-						require.NoError(t, refused(locker.ReportFromContext(ctx, missing)))
+						require.NoError(t, reportErr(locker.ReportFromContext(ctx, missing)))
 					}
 					return nil
 				})
 			})
 		}))
 		var noCtx context.Context
-		require.NoError(t, refused(locker.ReportFromContext(noCtx, "a")))
-		require.NoError(t, refused(locker.ReportFromContext(t.Context(), "a")))
+		require.NoError(t, reportErr(locker.ReportFromContext(noCtx, "a")))
+		require.NoError(t, reportErr(locker.ReportFromContext(t.Context(), "a")))
 	})
 }
 

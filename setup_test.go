@@ -128,10 +128,10 @@ type proxy struct {
 	handler  slog.Handler    // writes to log
 	ttl      int64           // of new clients
 
-	mu      sync.Mutex // guards all below
-	user    string     // of new clients; the password is the same
-	refusal codes.Code // OK if the proxy passes requests on
-	streams []context.CancelFunc
+	mu         sync.Mutex // guards all below
+	user       string     // of new clients; the password is the same
+	rejectWith codes.Code // OK if the proxy passes requests on
+	streams    []context.CancelFunc
 }
 
 // behindProxy runs a test in virtual time.
@@ -178,26 +178,26 @@ func (p *proxy) newClient(t *testing.T) locker.Client {
 }
 
 // refuse has the proxy refuse all requests, and close the streams. codes.OK ends that.
-func (p *proxy) refuse(with codes.Code) {
+func (p *proxy) reject(with codes.Code) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.refusal = with
+	p.rejectWith = with
 	for _, end := range p.streams {
 		end()
 	}
 	p.streams = nil
 }
 
-func (p *proxy) refused() error {
-	if p.refusal == codes.OK {
+func (p *proxy) rejection() error {
+	if p.rejectWith == codes.OK {
 		return nil
 	}
-	return status.Error(p.refusal, "unexpected HTTP status code received from server")
+	return status.Error(p.rejectWith, "unexpected HTTP status code received from server")
 }
 
 func (p *proxy) call(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	p.mu.Lock()
-	err := p.refused()
+	err := p.rejection()
 	p.mu.Unlock()
 	if err != nil {
 		return err
@@ -208,7 +208,7 @@ func (p *proxy) call(ctx context.Context, method string, req, reply any, cc *grp
 func (p *proxy) open(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err := p.refused(); err != nil {
+	if err := p.rejection(); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(ctx)
@@ -227,18 +227,18 @@ func (p *proxy) addUser(t *testing.T, name string, keys ...string) {
 	must(m.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: name}))
 	must(m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: name, Role: name}))
 	for _, key := range keys {
-		must(m.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: name, Perm: rightTo(key)}))
+		must(m.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: name, Perm: permissionFor(key)}))
 	}
 	must(m.AuthEnable(ctx, &pb.AuthEnableRequest{}))
 	p.user = name
 }
 
-func rightTo(key string) *authpb.Permission {
-	right := &authpb.Permission{PermType: authpb.READWRITE, Key: []byte(key)}
+func permissionFor(key string) *authpb.Permission {
+	perm := &authpb.Permission{PermType: authpb.READWRITE, Key: []byte(key)}
 	if strings.HasSuffix(key, "/") {
-		right.RangeEnd = []byte(clientv3.GetPrefixRangeEnd(key))
+		perm.RangeEnd = []byte(clientv3.GetPrefixRangeEnd(key))
 	}
-	return right
+	return perm
 }
 
 // revoke takes the right to a key away from a user of addUser. It returns a ctx of the user root.
@@ -246,7 +246,7 @@ func (p *proxy) revoke(t *testing.T, user, key string) context.Context {
 	token, err := p.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "root"})
 	require.NoError(t, err)
 	root := memetcd.WithToken(t.Context(), token.Token)
-	_, err = p.Leader().RoleRevokePermission(root, &pb.AuthRoleRevokePermissionRequest{Role: user, Key: []byte(key), RangeEnd: rightTo(key).RangeEnd})
+	_, err = p.Leader().RoleRevokePermission(root, &pb.AuthRoleRevokePermissionRequest{Role: user, Key: []byte(key), RangeEnd: permissionFor(key).RangeEnd})
 	require.NoError(t, err)
 	return root
 }
