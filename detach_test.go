@@ -238,7 +238,7 @@ func TestExtend(t *testing.T) {
 	})
 }
 
-// byToken are the calls that act on a detached lock.
+// byToken lists the calls that act on a detached lock.
 var byToken = map[string]func(ctx context.Context, c locker.Client, name string, token int64) error{
 	"Extend": func(ctx context.Context, c locker.Client, name string, token int64) error {
 		until, err := c.Extend(ctx, name, token)

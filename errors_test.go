@@ -23,8 +23,8 @@ import (
 // slack is how much longer than the client's timeout a call may take.
 const slack = 500 * time.Millisecond
 
-// calls are the calls with the name of a lock. Each returns its error. Those that acquire locks
-// must not succeed.
+// calls lists the methods that take a lock name, each reduced to its error. Use them only where
+// acquiring the lock must fail, because their callbacks panic.
 var calls = map[string]func(c locker.Client, name, value string) error{
 	"Lock": func(c locker.Client, name, value string) error { return reportErr(c.Lock(name, value, nil)) },
 	"LockWait": func(c locker.Client, name, value string) error {
@@ -60,8 +60,8 @@ var calls = map[string]func(c locker.Client, name, value string) error{
 
 func notLocked(context.Context, int64) error { panic("fn runs without the lock") }
 
-// refused returns the error of a Report, or another one if anything in the Report says that the
-// lock was acquired or is free.
+// reportErr returns the error of a failed Report. If the Report shows the lock as acquired or free,
+// it returns an "unexpected report" error instead.
 func reportErr(r locker.Report) error {
 	if r.Msg != locker.Fail || r.Held() || r.Token != 0 {
 		return fmt.Errorf("unexpected report: %+v", r)
@@ -70,7 +70,7 @@ func reportErr(r locker.Report) error {
 	return r.Err
 }
 
-// The text of an error names the package and the lock once.
+// An error message names the package and the lock exactly once.
 func TestErrorMessages(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		mustLock(t, server.NewClient(), "name", "worker 1")
@@ -82,7 +82,7 @@ func TestErrorMessages(t *testing.T) {
 	})
 }
 
-// If etcd does not answer, each call returns an error in time, and none says that a lock is free.
+// If etcd is unresponsive, every call fails within the timeout, and none reports the lock as free.
 func TestNoAnswer(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, closing := server.NewClient(locker.WithTimeout(time.Second)), server.NewClient(locker.WithTimeout(time.Second))
@@ -95,7 +95,7 @@ func TestNoAnswer(t *testing.T) {
 			require.False(t, errors.As(err, new(locker.LockNotFound)), what)
 			require.LessOrEqual(t, time.Since(began), time.Second+slack, what)
 		}
-		check("Close", closing.Close) // now, because the lease ends after some of the calls
+		check("Close", closing.Close) // first, because the lease expires partway through the other calls
 		check("Unlock", func() error { return c.Unlock("name", nil) })
 		for what, call := range calls {
 			if what != "Unlock" {
@@ -140,7 +140,7 @@ func TestClosedClient(t *testing.T) {
 	})
 }
 
-// Etcd answers, so it is not the reason if a client closes at the deadline of a ctx.
+// Closing the client just as a context's deadline passes does not blame etcd, which is responding.
 func TestClose_AtADeadline(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		mustLock(t, server.NewClient(), "name", "v")
@@ -159,8 +159,8 @@ func TestClose_AtADeadline(t *testing.T) {
 	})
 }
 
-// If etcd does not answer, the error is ErrNoAnswer, whether the client's timeout, the deadline of
-// ctx or the limit of WaitAtMost ends first. A ctx that is cancelled has another error.
+// If etcd is unresponsive, the error is ErrNoAnswer, whether the call is cut short by the context's
+// deadline or by WaitAtMost. Canceling the context does not produce ErrNoAnswer.
 func TestNoAnswer_Deadline(t *testing.T) {
 	const limit = 2 * time.Second
 	never := func(context.Context) error { panic("the state of the lock is unknown") }
@@ -198,7 +198,8 @@ func TestNoAnswer_Deadline(t *testing.T) {
 	})
 }
 
-// Etcd answers other requests of the client, but not those of the call.
+// If only one call's requests hang while etcd responds to the client's others, the error reports
+// that the deadline passed before etcd responded.
 func TestDeadline_OfOneCall(t *testing.T) {
 	for what, call := range waits {
 		t.Run(what, func(t *testing.T) {
@@ -231,7 +232,7 @@ func TestDeadline_OfOneCall(t *testing.T) {
 	}
 }
 
-// In an outage, the error of each call names the reason.
+// During an outage, every call's error includes the underlying connection error.
 func TestNoAnswer_Reason(t *testing.T) {
 	t.Parallel()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -253,7 +254,7 @@ func TestNoAnswer_Reason(t *testing.T) {
 	calls.Wait()
 }
 
-// The same is true of the functions that connect, with and without a user.
+// The constructors also report a missed deadline as ErrNoAnswer, with or without authentication.
 func TestNoAnswer_DeadlineOfNew(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		etcd, config := server.Etcd(), server.Config()
@@ -280,8 +281,8 @@ func TestNoAnswer_DeadlineOfNew(t *testing.T) {
 	})
 }
 
-// Another client had the lock before the outage, and goroutines wait for it all the time. That does
-// not explain a long wait any more.
+// Once an outage has cost the client its lease, a failed wait no longer blames the holder from
+// before the outage, even if other goroutines have been waiting for the lock all along.
 func TestNoAnswer_HeldBeforeTheOutage(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -310,8 +311,8 @@ func TestNoAnswer_HeldBeforeTheOutage(t *testing.T) {
 	})
 }
 
-// A program passes a ctx with a timeout that is for the connection only. The errors of later calls
-// say why the client is closed.
+// It is an easy mistake to give a constructor a context that is meant only for connecting, so later
+// errors explain that the context closed the client.
 func TestErrClosed_ContextCanceled(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		ctx, cancel := context.WithCancel(t.Context())

@@ -28,13 +28,13 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// count returns a function for Once that counts its calls.
+// count returns a Once callback that counts its calls.
 func count(runs *int) func(context.Context, int64) error {
 	return func(context.Context, int64) error { *runs++; return nil }
 }
 
-// Three replicas with clocks that differ a little run each tick once, although a run takes only 20
-// ms.
+// Three replicas with slightly skewed clocks run each tick exactly once, even though a run takes
+// only 20 ms, which is less than the skew.
 func TestOnce(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		const ticks = 20
@@ -47,7 +47,7 @@ func TestOnce(t *testing.T) {
 			replicas.Go(func() {
 				for n := range ticks {
 					tick := first.Add(time.Duration(n) * time.Second)
-					time.Sleep(time.Until(tick) + time.Duration(i*50)*time.Millisecond) // the clock of replica i is late
+					time.Sleep(time.Until(tick) + time.Duration(i*50)*time.Millisecond) // replica i's clock is behind
 					_, err := c.Once(t.Context(), "report", "v", tick, func(context.Context, int64) error {
 						mu.Lock()
 						runs[tick]++
@@ -69,8 +69,7 @@ func TestOnce(t *testing.T) {
 	})
 }
 
-// A tick runs until a run of it has finished. Then neither this tick nor an earlier one runs on any
-// client.
+// A tick is retried until one run completes it. After that, no client runs it or an earlier tick.
 func TestOnce_RunsUntilATickHasFinished(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		a, b, runs, tick := server.NewClient(), server.NewClient(), 0, time.Now()
@@ -102,7 +101,7 @@ func TestOnce_RunsUntilATickHasFinished(t *testing.T) {
 	})
 }
 
-// The next client runs the tick of a client that has died.
+// If a client dies during a run, the next client runs the same tick.
 func TestOnce_ClientDies(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		etcd, next := server.Etcd(), server.NewClient()
@@ -112,7 +111,7 @@ func TestOnce_ClientDies(t *testing.T) {
 		tick, runs := time.Now(), 0
 		ended := start(func() error {
 			_, err := dying.Once(t.Context(), "name", "v", tick, func(ctx context.Context, _ int64) error {
-				etcd.Close() // etcd hears no more of the client
+				etcd.Close() // simulates a crash
 				<-ctx.Done()
 				return nil
 			})
@@ -126,7 +125,8 @@ func TestOnce_ClientDies(t *testing.T) {
 	})
 }
 
-// If etcd does not confirm the finished tick, Once says so, within the client's timeout.
+// If etcd does not confirm that the tick was recorded, Once returns an error within the client's
+// timeout.
 func TestOnce_NotConfirmed(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -146,7 +146,7 @@ func TestOnce_NotConfirmed(t *testing.T) {
 	})
 }
 
-// Once ends with its ctx while etcd is silent.
+// Once returns at its context's deadline even if etcd is unresponsive.
 func TestOnce_DeadlineWhileEtcdIsUnresponsive(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -160,8 +160,8 @@ func TestOnce_DeadlineWhileEtcdIsUnresponsive(t *testing.T) {
 	})
 }
 
-// A client reads that the tick has not finished. Another one runs it before the first one has the
-// lock.
+// Once does not run a tick that another client completes between its first read and its acquisition
+// of the lock.
 func TestOnce_FinishedMeanwhile(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		slow := p.etcd(t, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -177,7 +177,7 @@ func TestOnce_FinishedMeanwhile(t *testing.T) {
 			assert.False(t, ran)
 			return err
 		})
-		time.Sleep(1500 * time.Millisecond) // the client has read, and its request for the lock is on the way
+		time.Sleep(1500 * time.Millisecond) // the read is done, and the lock request is in flight
 		runs := 0
 		ran, err := p.newClient(t).Once(t.Context(), "name", "v", tick, count(&runs))
 		require.NoError(t, err)
@@ -186,7 +186,8 @@ func TestOnce_FinishedMeanwhile(t *testing.T) {
 	})
 }
 
-// The lock is lost during the run, and the same client holds it again. The tick has not finished.
+// A run that loses its lock does not complete the tick, even if the same client has reacquired the
+// lock.
 func TestOnce_LostAndHeldAgain(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, tick, runs := server.NewClient(), time.Now(), 0
@@ -207,7 +208,7 @@ func TestOnce_LostAndHeldAgain(t *testing.T) {
 	})
 }
 
-// Many clients call Once at one moment. They read, and write little more than one client alone.
+// Many concurrent callers write little more to etcd than a single one, because the rest only read.
 func TestOnce_CostOfManyClients(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		const clients = 50
@@ -233,7 +234,7 @@ func TestOnce_CostOfManyClients(t *testing.T) {
 	})
 }
 
-// While a run lasts, a caller that waits sends few requests.
+// A caller that is waiting for another client's run polls only about every five seconds.
 func TestOnce_CostOfWaiting(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -249,7 +250,7 @@ func TestOnce_CostOfWaiting(t *testing.T) {
 	})
 }
 
-// A wait that ends with ctx runs nothing, and names the holder.
+// A wait that reaches the context's deadline runs nothing, and its error names the holder.
 func TestOnce_DeadlineDuringTheWait(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		mustLock(t, server.NewClient(), "name", "worker 7")
@@ -263,8 +264,8 @@ func TestOnce_DeadlineDuringTheWait(t *testing.T) {
 	})
 }
 
-// Etcd is silent for a while during a wait. If the wait ends then, the outage is the reason, and
-// later the holder.
+// If the deadline passes during an outage, the error blames etcd. If it passes after etcd has
+// recovered, the error blames the holder.
 func TestOnce_DeadlineAfterAnOutage(t *testing.T) {
 	for ends, outage := range map[time.Duration]bool{10 * time.Second: true, 30 * time.Second: false} {
 		t.Run(ends.String(), func(t *testing.T) {
@@ -278,7 +279,7 @@ func TestOnce_DeadlineAfterAnOutage(t *testing.T) {
 				_, err := c.Once(ctx, "name", "v", time.Now(), notLocked)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				require.Equal(t, outage, errors.Is(err, locker.ErrNoAnswer), err)
-				if !outage { // otherwise the last read may have begun too late to fail
+				if !outage { // during the outage, it depends on whether the last read had time to fail
 					require.ErrorAs(t, err, new(locker.LockDenied))
 				}
 			})
@@ -286,8 +287,8 @@ func TestOnce_DeadlineAfterAnOutage(t *testing.T) {
 	}
 }
 
-// A call waits while the client refuses all requests, because another cluster has answered. Close
-// ends the call.
+// Close interrupts a waiting call even while the client is rejecting all requests because it has
+// seen a different cluster.
 func TestOnce_ClosedAmongTwoClusters(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		mustLock(t, p.newClient(t), "name", "worker 7")
@@ -306,8 +307,8 @@ func TestOnce_ClosedAmongTwoClusters(t *testing.T) {
 	})
 }
 
-// Two services with prefixes of their own run jobs of one name independently. The key of the tick
-// stays, and is no lock.
+// Jobs with the same name but different prefixes are independent. The tick's key is persistent, and
+// is not listed as a lock.
 func TestOnce_Key(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		etcd, tick, runs := server.Etcd(), time.Now(), 0
@@ -329,7 +330,7 @@ func TestOnce_Key(t *testing.T) {
 	})
 }
 
-// A wrong clock, or a key of another program, must not stop a job silently.
+// A wrong clock or another program's key causes an error instead of silently stopping the job.
 func TestOnce_InvalidTick(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, etcd, now := server.NewClient(), server.Etcd(), time.Now()
@@ -355,30 +356,30 @@ func TestOnce_InvalidTick(t *testing.T) {
 	})
 }
 
-// times is a schedule. It returns the next time after a given one.
+// A scheduleFunc adapts a function to a schedule. It returns the first tick after the given time.
 type scheduleFunc func(time.Time) time.Time
 
 func (f scheduleFunc) Next(t time.Time) time.Time { return f(t) }
 
-// every returns a schedule whose times are multiples of d.
+// every returns a schedule whose ticks are multiples of d.
 func every(d time.Duration) scheduleFunc {
 	return func(t time.Time) time.Time { return t.Truncate(d).Add(d) }
 }
 
 var hourly = every(time.Hour)
 
-// A fleet is a job, and the replicas that call Schedule with it. Tests begin at midnight of
-// 2000-01-01.
+// A fleet is a set of replicas that call Schedule for the same job. Virtual time starts at midnight
+// UTC on 2000-01-01.
 type fleet struct {
 	t        *testing.T
 	server   *proxy
 	began    time.Time
 	schedule scheduleFunc
 
-	work func(ctx context.Context, r run) error // may be nil
+	work func(ctx context.Context, r run) error // if nil, every run succeeds immediately
 
-	mu      sync.Mutex // guards all below
-	runs    []run      // that were successful
+	mu      sync.Mutex // guards the fields below
+	runs    []run      // successful runs
 	tries   int
 	running int
 }
@@ -386,18 +387,17 @@ type fleet struct {
 type run struct {
 	replica string
 	tick    time.Duration // since the test began
-	at      time.Duration // likewise, the begin of the run
+	at      time.Duration // when the run started, also since the test began
 }
 
 var errKilled = errors.New("the process was killed")
 
-// withFleet runs a test in virtual time.
+// withFleet runs a test in virtual time with an empty fleet.
 func withFleet(t *testing.T, schedule scheduleFunc, test func(t *testing.T, f *fleet)) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
-		// The clients renew their leases for ever, so synctest does not notice that a test is
-		// stuck.
+		// Keepalives advance virtual time forever, so synctest cannot detect a stuck test.
 		defer time.AfterFunc(2*365*24*time.Hour, func() { panic(t.Name() + " is stuck") }).Stop()
-		p.ttl = 600 // in hours of virtual time, most of the work would be renewals
+		p.ttl = 600 // with a short TTL, keepalives would dominate the test's CPU time
 		f := &fleet{t: t, server: p, began: time.Now(), schedule: schedule}
 		test(t, f)
 		f.mu.Lock()
@@ -406,7 +406,7 @@ func withFleet(t *testing.T, schedule scheduleFunc, test func(t *testing.T, f *f
 	})
 }
 
-// start starts replicas. Each has an etcd client of its own.
+// start starts the named replicas, each with its own etcd client.
 func (f *fleet) start(replicas ...string) (all []*replica) {
 	for _, name := range replicas {
 		all = append(all, f.startAt(name, etcdtest.Clock{}))
@@ -414,21 +414,21 @@ func (f *fleet) start(replicas ...string) (all []*replica) {
 	return all
 }
 
-// A replica is a process of the fleet.
+// A replica simulates one process of a fleet.
 type replica struct {
 	fleet *fleet
 	etcd  *clientv3.Client
-	stop  func() // ends the process in order
+	stop  func() // shuts the replica down gracefully
 	ended chan error
 }
 
-// kill ends the process, as far as all others see.
+// kill simulates a crash by cutting the replica off from etcd before stopping it.
 func (r *replica) kill() {
 	r.etcd.Close()
 	r.stop()
 }
 
-// startAt starts a replica with a clock of its own.
+// startAt starts a replica with a skewed clock.
 func (f *fleet) startAt(name string, clock etcdtest.Clock) *replica {
 	r := &replica{fleet: f, etcd: f.server.etcd(f.t, clock.Intercept), ended: make(chan error, 1)}
 	c, err := locker.NewFromClient(context.Background(), r.etcd, f.server.ttl)
@@ -469,14 +469,14 @@ func (f *fleet) run(ctx context.Context, r run) (err error) {
 	return err
 }
 
-// until waits until a moment after the begin of the test. Then the test may read what the replicas
-// have written.
+// until sleeps until d after the start of the test, and then waits for all goroutines to block, so
+// that the test can safely read what the replicas wrote.
 func (f *fleet) until(d time.Duration) {
 	time.Sleep(time.Until(f.began.Add(d)))
 	synctest.Wait()
 }
 
-// take returns the times of the successful runs since the last call.
+// take returns the ticks of the successful runs since the last call.
 func (f *fleet) take() (ticks []time.Duration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -487,7 +487,7 @@ func (f *fleet) take() (ticks []time.Duration) {
 	return ticks
 }
 
-// hours returns the times from one hour to another.
+// hours returns the hourly ticks in an inclusive range.
 func hours(from, to int) []time.Duration { return multiples(time.Hour, from, to) }
 
 func multiples(of time.Duration, from, to int) (all []time.Duration) {
@@ -497,7 +497,7 @@ func multiples(of time.Duration, from, to int) (all []time.Duration) {
 	return all
 }
 
-// busy is work that takes a while, and returns when ctx ends.
+// busy returns work that takes d, unless its context is canceled first.
 func busy(d time.Duration) func(context.Context, run) error {
 	return func(ctx context.Context, _ run) error {
 		select {
@@ -509,7 +509,7 @@ func busy(d time.Duration) func(context.Context, run) error {
 	}
 }
 
-// Each time has one run, in time, and each replica has a part of the runs.
+// Each tick runs exactly once and on time, and the runs are spread across the replicas.
 func TestSchedule(t *testing.T) {
 	withFleet(t, every(time.Minute), func(t *testing.T, f *fleet) {
 		f.work = busy(time.Second)
@@ -526,7 +526,7 @@ func TestSchedule(t *testing.T) {
 	})
 }
 
-// An operator sets the clock of a replica half an hour ahead. The next run is half an hour earlier.
+// If a replica's clock is set forward by half an hour, the next run is half an hour earlier.
 func TestSchedule_ClockIsSet(t *testing.T) {
 	var ahead atomic.Int64
 	withFleet(t, func(t time.Time) time.Time {
@@ -540,7 +540,7 @@ func TestSchedule_ClockIsSet(t *testing.T) {
 	})
 }
 
-// The lock is lost during a run. The time counts as missed, and has another run.
+// If the lock is lost during a run, the tick runs again.
 func TestSchedule_LockIsLost(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(ctx context.Context, _ run) error {
@@ -557,8 +557,8 @@ func TestSchedule_LockIsLost(t *testing.T) {
 	})
 }
 
-// While a run lasts, the other replicas read whether the lock is free. They do not try to acquire
-// it, because etcd writes each attempt to its log.
+// During a run, the other replicas poll the lock with reads. They don't try to acquire it, because
+// etcd would write every attempt to its Raft log.
 func TestSchedule_CostOfWaiting(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		c := p.newClient(t)
@@ -568,12 +568,12 @@ func TestSchedule_CostOfWaiting(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		before := c.Stats().Transactions
 		time.Sleep(10 * time.Minute)
-		require.InDelta(t, 120, c.Stats().Transactions-before, 40) // one each 5 s
+		require.InDelta(t, 120, c.Stats().Transactions-before, 40) // one every 5 s
 	})
 }
 
-// A replica reads that the job is due. Another one finishes the run before the first one has the
-// lock.
+// A replica does not run a tick that another replica completes between its read and its acquisition
+// of the lock.
 func TestSchedule_FinishedMeanwhile(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		const acquired = time.Hour + 2*time.Second
@@ -599,8 +599,8 @@ func TestSchedule_FinishedMeanwhile(t *testing.T) {
 	})
 }
 
-// A replica reads that the job is due. Another one fails before the first one has the lock. The
-// first one pauses, too.
+// If another replica's run fails between a replica's read and its acquisition of the lock, the
+// backoff applies to both.
 func TestSchedule_FailedMeanwhile(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		const acquired = time.Hour + 2*time.Second
@@ -628,7 +628,7 @@ func TestSchedule_FailedMeanwhile(t *testing.T) {
 	})
 }
 
-// A deployment ends a replica during its run. That is no failure of the job.
+// A run that is interrupted by a shutdown is not logged as a failure.
 func TestSchedule_CanceledDuringTheRun(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -641,12 +641,12 @@ func TestSchedule_CanceledDuringTheRun(t *testing.T) {
 	})
 }
 
-// What happens at one o'clock delays the run, and does not prevent it.
+// Trouble around the 01:00 tick may delay the run, but does not prevent it.
 func TestSchedule_Late(t *testing.T) {
 	const due = time.Hour
 	for what, c := range map[string]struct {
 		trouble  func(f *fleet, replicas []*replica, running func() string)
-		from, to time.Duration // when the successful run begins, after one o'clock
+		from, to time.Duration // bounds on how long after the tick the successful run starts
 		tries    int
 	}{
 		"etcd is unresponsive before the run": {func(f *fleet, _ []*replica, _ func() string) {
@@ -658,7 +658,7 @@ func TestSchedule_Late(t *testing.T) {
 		"etcd is unresponsive when the run finishes": {func(f *fleet, _ []*replica, _ func() string) {
 			f.until(due + 19*time.Second)
 			f.server.Leader().Pause()
-			time.Sleep(7 * time.Second) // about half of the TTL
+			time.Sleep(7 * time.Second) // about half the TTL
 			f.server.Leader().Resume(0)
 		}, 0, time.Second, 1},
 		"the replica dies": {func(f *fleet, replicas []*replica, running func() string) {
@@ -700,7 +700,8 @@ func TestSchedule_Late(t *testing.T) {
 	}
 }
 
-// One run stands for all times that have passed during a long one, or while no replica was running.
+// A single run catches up on all ticks that were missed during a long run, or while no replica was
+// running.
 func TestSchedule_CoalescesMissedTicks(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(context.Context, run) error {
@@ -720,14 +721,14 @@ func TestSchedule_CoalescesMissedTicks(t *testing.T) {
 	})
 }
 
-// Etcd refuses requests for some seconds when a run has ended. The run counts, and the client does
-// not flood etcd meanwhile.
+// If etcd rejects requests for a few seconds just as a run finishes, the run is still recorded, and
+// the client does not flood etcd with retries.
 func TestSchedule_RejectedAtTheEnd(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		var requests atomic.Int64
 		c, err := locker.NewFromClient(t.Context(), p.etcd(t, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 			requests.Add(1)
-			time.Sleep(time.Millisecond) // otherwise a client without pauses would stop the virtual time
+			time.Sleep(time.Millisecond) // keeps a busy loop from stopping virtual time
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}), 15)
 		require.NoError(t, err)
@@ -750,7 +751,7 @@ func TestSchedule_RejectedAtTheEnd(t *testing.T) {
 	})
 }
 
-// Etcd refuses to store that a run is done, and ctx ends. Schedule returns at once.
+// Schedule returns promptly if its context is canceled while etcd is rejecting the record of a run.
 func TestSchedule_RejectedUntilCanceled(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -767,7 +768,7 @@ func TestSchedule_RejectedUntilCanceled(t *testing.T) {
 	})
 }
 
-// A run that fails is tried again with growing pauses, and at the next time.
+// A failed run is retried with exponential backoff, and at the next tick.
 func TestSchedule_FailedRun(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		var tries []time.Duration
@@ -790,7 +791,7 @@ func TestSchedule_FailedRun(t *testing.T) {
 	})
 }
 
-// The pause after a run that has failed ends at the next scheduled time.
+// The backoff after a failed run never delays the next tick.
 func TestSchedule_FailsAtEachTick(t *testing.T) {
 	const interval = 5 * time.Minute
 	withFleet(t, every(interval), func(t *testing.T, f *fleet) {
@@ -810,8 +811,7 @@ func TestSchedule_FailsAtEachTick(t *testing.T) {
 	})
 }
 
-// A run fails just before the next scheduled time. The replica learns that its failure is stored
-// only after that time, and runs the job for it at once.
+// A run that fails a millisecond before the next tick does not make that tick wait for the backoff.
 func TestSchedule_FailsBeforeTheNextTick(t *testing.T) {
 	const interval = 5 * time.Minute
 	withFleet(t, every(interval), func(t *testing.T, f *fleet) {
@@ -830,7 +830,8 @@ func TestSchedule_FailsBeforeTheNextTick(t *testing.T) {
 	})
 }
 
-// A replica always fails, and its pauses are long. Another one that starts then gets the job.
+// A healthy replica gets to run the job even if it joins when another replica has long been
+// failing.
 func TestSchedule_AnotherReplicaTries(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
@@ -847,8 +848,7 @@ func TestSchedule_AnotherReplicaTries(t *testing.T) {
 	})
 }
 
-// A replica fails until another one has run the job. When it fails again, its pauses begin at a
-// second.
+// The backoff resets to a second once another replica has completed the tick.
 func TestSchedule_FailsAgain(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
@@ -858,7 +858,7 @@ func TestSchedule_FailsAgain(t *testing.T) {
 			return nil
 		}
 		f.start("a")
-		f.until(110 * time.Minute) // the pauses are long now
+		f.until(110 * time.Minute) // the backoff has reached its maximum
 		done := []byte(f.began.Add(time.Hour).UTC().Format(time.RFC3339))
 		_, err := f.server.Leader().Put(t.Context(), &pb.PutRequest{Key: []byte("job/.once"), Value: done})
 		require.NoError(t, err)
@@ -867,12 +867,13 @@ func TestSchedule_FailsAgain(t *testing.T) {
 	})
 }
 
-// maxPause is the longest pause after a run that has failed.
+// maxBackoff is the longest backoff after a failed run.
 const maxBackoff = 10 * time.Minute
 
 func untilNextHour(at time.Duration) time.Duration { return time.Hour - at%time.Hour }
 
-// A schedule like cron's "@every 5m" has no fixed times. It counts from the last run of the fleet.
+// A schedule like cron's "@every 5m" has no fixed ticks, and counts from the last run on any
+// replica.
 func TestSchedule_Interval(t *testing.T) {
 	withFleet(t, func(last time.Time) time.Time { return last.Add(5 * time.Minute) }, func(t *testing.T, f *fleet) {
 		for _, name := range []string{"a", "b", "c"} {
@@ -884,7 +885,8 @@ func TestSchedule_Interval(t *testing.T) {
 	})
 }
 
-// A change of summer time moves no run and leaves none out, if the schedule has a time on that day.
+// A daylight saving transition neither moves nor skips a run, as long as the tick's local time
+// exists on that day.
 func TestSchedule_DaylightSavingTime(t *testing.T) {
 	helsinki, err := time.LoadLocation("Europe/Helsinki")
 	require.NoError(t, err)
@@ -899,7 +901,7 @@ func TestSchedule_DaylightSavingTime(t *testing.T) {
 	for _, change := range []time.Time{time.Date(2000, 3, 26, 0, 0, 0, 0, helsinki), time.Date(2000, 10, 29, 0, 0, 0, 0, helsinki)} {
 		t.Run(change.Month().String(), func(t *testing.T) {
 			withFleet(t, nightly, func(t *testing.T, f *fleet) {
-				for day := -1; day <= 2; day++ { // the replicas run only around that time
+				for day := -1; day <= 2; day++ { // the replicas run only around each tick
 					night := change.AddDate(0, 0, day).Sub(f.began)
 					f.until(night + 90*time.Minute)
 					a := f.start("a", "b")
@@ -913,8 +915,8 @@ func TestSchedule_DaylightSavingTime(t *testing.T) {
 	}
 }
 
-// The schedule begins with the first call. If no replica runs at the first time, the next one to
-// start makes up for that.
+// A job's schedule starts with the first call to Schedule. If no replica is running at the first
+// tick, the next one to start catches up.
 func TestSchedule_FirstRun(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		a := f.start("a")[0]
@@ -928,8 +930,8 @@ func TestSchedule_FirstRun(t *testing.T) {
 	})
 }
 
-// After a change of the schedule, no run begins at once, although the new one had a time since the
-// last run. A replica that restarts makes up for a time that has passed since the change.
+// Changing the schedule does not trigger a run, even if the new schedule had a tick since the last
+// run. A tick that is missed after the change is caught up as usual.
 func TestSchedule_Changed(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		a := f.start("a")[0]
@@ -947,8 +949,8 @@ func TestSchedule_Changed(t *testing.T) {
 	})
 }
 
-// The clock of an old replica is ahead, so it has finished a time that is still to come. A new
-// replica with another schedule keeps that time. Otherwise the old one would run it again after a
+// An old replica with a fast clock has completed a tick that is still in the future. A new replica
+// with a different schedule must keep that stored tick, or the old one would run it again after a
 // restart.
 func TestSchedule_ChangedWhileAClockIsAhead(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
@@ -967,8 +969,8 @@ func TestSchedule_ChangedWhileAClockIsAhead(t *testing.T) {
 	})
 }
 
-// The times of a schedule like "@every 1h" depend on the last run. It is the same schedule after a
-// restart, and makes up for a time that has passed.
+// The ticks of a schedule like "@every 1h" depend on the last run. A restart is not mistaken for a
+// schedule change, so a missed tick is still caught up.
 func TestSchedule_RelativeTicks(t *testing.T) {
 	relative := scheduleFunc(func(t time.Time) time.Time { return t.Truncate(time.Second).Add(time.Hour) })
 	withFleet(t, relative, func(t *testing.T, f *fleet) {
@@ -983,7 +985,7 @@ func TestSchedule_RelativeTicks(t *testing.T) {
 	})
 }
 
-// An operator deletes the key while a run is due. The replicas remember what is done.
+// If an operator deletes the tick's key while a run is due, the replicas continue from memory.
 func TestSchedule_KeyDeleted(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
@@ -1000,9 +1002,9 @@ func TestSchedule_KeyDeleted(t *testing.T) {
 	})
 }
 
-// Etcd is restored from a backup without the last runs. The key of a later run may have the
-// revision that the replicas remember. They know what they have run, and another replica runs the
-// last time again.
+// etcd is restored from a backup that lacks the latest runs, so a later run's key can reuse a
+// revision that the replicas have already seen. Running replicas remember what has completed and
+// repeat nothing, but a replica that starts after the restore runs the latest tick again.
 func TestSchedule_BackupRestored(t *testing.T) {
 	for lost := 1; lost <= 3; lost++ {
 		t.Run(fmt.Sprint(lost), func(t *testing.T) {
@@ -1024,7 +1026,7 @@ func TestSchedule_BackupRestored(t *testing.T) {
 	}
 }
 
-// With clocks that differ by seconds or minutes each time has one run, when the first clock shows
+// If clocks differ by seconds or minutes, each tick still runs once, when the fastest clock reaches
 // it.
 func TestSchedule_ClocksDiffer(t *testing.T) {
 	for _, c := range []struct{ interval, apart time.Duration }{
@@ -1038,7 +1040,8 @@ func TestSchedule_ClocksDiffer(t *testing.T) {
 				f.startAt("late", etcdtest.Clock{Ahead: -c.apart})
 				end := min(3*time.Hour, 40*c.interval)
 				f.until(end)
-				runs := slices.DeleteFunc(f.runs, func(r run) bool { return r.tick <= 2*c.apart }) // at the begin, one stands for several
+				// At first, a single run catches up on several ticks.
+				runs := slices.DeleteFunc(f.runs, func(r run) bool { return r.tick <= 2*c.apart })
 				for i, r := range runs {
 					require.Equal(t, runs[0].tick+time.Duration(i)*c.interval, r.tick)
 					require.Less(t, r.at, r.tick+time.Second)
@@ -1049,7 +1052,7 @@ func TestSchedule_ClocksDiffer(t *testing.T) {
 	}
 }
 
-// A replica whose clock was hours or years ahead ends. The others go on soon.
+// After a replica whose clock is hours or years ahead stops, the others soon resume the job.
 func TestSchedule_ClockFarAhead(t *testing.T) {
 	const interval = 5 * time.Minute
 	for _, ahead := range []time.Duration{5 * time.Hour, 1000 * 24 * time.Hour} {
@@ -1069,7 +1072,7 @@ func TestSchedule_ClockFarAhead(t *testing.T) {
 	}
 }
 
-// A replica whose clock is years late disturbs no other.
+// A replica whose clock is years behind does not affect the others.
 func TestSchedule_ClockFarBehind(t *testing.T) {
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.start("a")
@@ -1080,7 +1083,7 @@ func TestSchedule_ClockFarBehind(t *testing.T) {
 	})
 }
 
-// Schedule ends with ctx and with the client.
+// Schedule returns when its context is done or the client is closed.
 func TestSchedule_Returns(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		idle := func(context.Context, time.Time, int64) error { panic("there is nothing to run") }
@@ -1095,7 +1098,7 @@ func TestSchedule_Returns(t *testing.T) {
 	})
 }
 
-// Schedule ends after the last time of the schedule.
+// Schedule returns an error after the schedule's last tick.
 func TestSchedule_LastTick(t *testing.T) {
 	withFleet(t, func(t time.Time) time.Time {
 		if next := hourly(t); next.Hour() <= 3 && next.Day() == 1 {
@@ -1110,7 +1113,7 @@ func TestSchedule_LastTick(t *testing.T) {
 	})
 }
 
-// A panic ends one process, and not one after the other.
+// A tick that panics is skipped, so that it crashes only one process.
 func TestSchedule_Panic(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		panics, c := 0, server.NewClient()
@@ -1130,8 +1133,8 @@ func TestSchedule_Panic(t *testing.T) {
 	})
 }
 
-// A job that ran each second has no replica for a year. The first one to start does not go through
-// all seconds of the year.
+// If a job with a tick every second has been down for a year, the first replica to start does not
+// iterate over every missed tick.
 func TestSchedule_LongDowntime(t *testing.T) {
 	calls := 0
 	withFleet(t, func(t time.Time) time.Time { calls++; return every(time.Second)(t) }, func(t *testing.T, f *fleet) {
@@ -1149,8 +1152,8 @@ func TestSchedule_LongDowntime(t *testing.T) {
 	})
 }
 
-// An operator runs a scheduled job by hand: between two scheduled runs, during one, and until after
-// the time of the next one.
+// A manual run under Do never overlaps a scheduled run, whether it starts between two ticks, during
+// a run, or just before the next tick.
 func TestSchedule_ByHand(t *testing.T) {
 	withFleet(t, every(10*time.Minute), func(t *testing.T, f *fleet) {
 		f.work = busy(2 * time.Minute)
@@ -1159,7 +1162,7 @@ func TestSchedule_ByHand(t *testing.T) {
 		for _, begin := range []time.Duration{5 * time.Minute, 11 * time.Minute, 19 * time.Minute} {
 			f.until(begin)
 			require.NoError(t, operator.Do(t.Context(), "job", "operator", func(ctx context.Context, _ int64) error {
-				return f.run(ctx, run{replica: "operator", tick: begin}) // fails the test if another run is under way
+				return f.run(ctx, run{replica: "operator", tick: begin}) // fails the test if runs overlap
 			}))
 		}
 		f.until(33 * time.Minute)
@@ -1171,8 +1174,8 @@ func TestSchedule_ByHand(t *testing.T) {
 	})
 }
 
-// An operator takes the lock away during a run. When the run ends, the client learns that from
-// etcd, and others of its goroutines can acquire the lock at once.
+// An operator deletes the lock during a run. The client discovers the loss when it records the run,
+// and its other goroutines can then acquire the lock immediately.
 func TestSchedule_LockDeletedDuringARun(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -1189,8 +1192,8 @@ func TestSchedule_LockDeletedDuringARun(t *testing.T) {
 	})
 }
 
-// A job fails on each replica. The pauses keep all replicas from the next run, and do not keep an
-// operator from running the job by hand.
+// A failing job's backoff applies to all replicas, but leaves the lock free for an operator to run
+// the job by hand.
 func TestSchedule_ByHandAfterFailures(t *testing.T) {
 	for _, replicas := range [][]string{{"a"}, {"a", "b"}} {
 		t.Run(fmt.Sprint(len(replicas)), func(t *testing.T) {
@@ -1343,6 +1346,7 @@ func TestOnce_FailsWhileEtcdIsUnresponsive(t *testing.T) {
 	})
 }
 
+// jittered adds a random delay of less than upTo to each tick of a schedule.
 type jittered struct {
 	schedule interface{ Next(time.Time) time.Time }
 	upTo     time.Duration
@@ -1364,7 +1368,7 @@ func TestSchedule_Jitter(t *testing.T) {
 	})
 }
 
-// A deploy interrupts a run of a schedule with an offset or with jitter.
+// A run that a deploy interrupts is retried, even if the schedule has an offset or jitter.
 func TestSchedule_DelayedTickIsCaughtUp(t *testing.T) {
 	for name, schedule := range map[string]scheduleFunc{
 		"offset": func(t time.Time) time.Time { return every(3 * time.Hour)(t).Add(7 * time.Minute) },

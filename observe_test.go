@@ -56,15 +56,15 @@ func TestStats(t *testing.T) {
 	})
 }
 
-// Stats say whether the client can acquire locks, and for how long it keeps those that it has. The
-// log has a line for each change, and no more.
+// Stats reports whether the client can acquire locks, and how long it will keep the ones it holds.
+// The client logs each change in health, but not every failed attempt.
 func TestHealth_Outage(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var log bytes.Buffer
 		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 		held := mustLock(t, c, "name", "v")
 		waiting := start(func() locker.Report { return c.LockWait(t.Context(), "name", "v", nil) })
-		time.Sleep(time.Minute + time.Second) // not at the moment of a renewal
+		time.Sleep(time.Minute + time.Second) // between two keepalives
 		s := c.Stats()
 		require.NoError(t, s.Err)
 		require.Equal(t, held.Remaining(), s.Remaining)
@@ -77,7 +77,7 @@ func TestHealth_Outage(t *testing.T) {
 		time.Sleep(s.Remaining)
 		require.False(t, held.Held())
 		require.Zero(t, c.Stats().Remaining)
-		synctest.Wait() // for the reason
+		synctest.Wait() // until the cause is recorded
 		require.ErrorContains(t, c.Stats().Err, "client has no etcd lease: lease could not be renewed in time")
 
 		time.Sleep(26*time.Second - lockertest.TTL)
@@ -85,7 +85,7 @@ func TestHealth_Outage(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		require.NoError(t, c.Stats().Err, "the client recovers without a call")
 		<-waiting
-		synctest.Wait() // for the log
+		synctest.Wait() // until the log is written
 		lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 		require.Less(t, len(lines), 10, "%s", log.String())
 		for _, part := range []string{"lease renewal is failing", "locks lost", "cannot acquire locks", "can acquire locks again"} {
@@ -94,7 +94,7 @@ func TestHealth_Outage(t *testing.T) {
 	})
 }
 
-// A client without a session says once why it has none, and when it has one.
+// A client that cannot get a lease logs the reason once, and logs again when it recovers.
 func TestHealth_NoSpace(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		alarm := func(action pb.AlarmRequest_AlarmAction) {
@@ -110,13 +110,13 @@ func TestHealth_NoSpace(t *testing.T) {
 		alarm(pb.AlarmRequest_DEACTIVATE)
 		time.Sleep(2 * time.Second)
 		require.NoError(t, c.Stats().Err)
-		synctest.Wait() // for the log
+		synctest.Wait() // until the log is written
 		require.Equal(t, 2, strings.Count(log.String(), "\n"), log.String())
 		require.Regexp(t, "(?s)the client cannot acquire locks.*space exceeded.*can acquire locks again", log.String())
 	})
 }
 
-// If the client has no session, it requests another one, and says once that it has none.
+// A client that has lost its lease keeps requesting a new one, without logging every attempt.
 func TestHealth_NoLease(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var log bytes.Buffer
@@ -127,7 +127,7 @@ func TestHealth_NoLease(t *testing.T) {
 		server.Thaw()
 		time.Sleep(2 * time.Second)
 		require.NoError(t, c.Stats().Err)
-		synctest.Wait() // for the log
+		synctest.Wait() // until the log is written
 		require.Less(t, strings.Count(log.String(), "\n"), 6, log.String())
 		require.NoError(t, c.Close())
 		require.ErrorIs(t, c.Stats().Err, locker.ErrClosed)
@@ -183,7 +183,7 @@ func TestWithObserver(t *testing.T) {
 	})
 }
 
-// An observer that blocks delays no lock, and learns how many events it has missed.
+// A blocked observer delays no lock operation, and later learns how many events it missed.
 func TestWithObserver_Slow(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		unblock, events, missed := make(chan struct{}), 0, 0
@@ -193,7 +193,7 @@ func TestWithObserver_Slow(t *testing.T) {
 			missed += e.Missed
 		}))
 		held, began := mustLock(t, c, "name", "v"), time.Now()
-		synctest.Wait() // the observer has one event
+		synctest.Wait() // the observer is blocked on its first event
 		for range 10_050 {
 			c.Lock("name", "v", nil)
 		}
@@ -277,7 +277,7 @@ func TestWithLogger_Readable(t *testing.T) {
 	})
 }
 
-// A blockingHandler blocks in each call of Handle until the channel is closed.
+// A blockingHandler blocks in Handle until unblock is closed.
 type blockingHandler struct {
 	slog.Handler
 	unblock chan struct{}

@@ -26,7 +26,7 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// All keys have the prefix, and callers never see it.
+// Every key gets the prefix, but callers never see it.
 func TestWithPrefix(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		a, b, outside := server.NewClient(locker.WithPrefix("locks/")), server.NewClient(locker.WithPrefix("locks/")), server.NewClient()
@@ -48,10 +48,10 @@ func TestWithPrefix(t *testing.T) {
 	})
 }
 
-// The client outlives new authorities, and new certificates of etcd and of its own. It cannot
-// connect while a file is half written.
+// The client survives rotation of the CA, etcd's certificate and its own. While a file is half
+// written, new connections fail with an error that names the file.
 func TestUseCertificates_Rotation(t *testing.T) {
-	clients := make(chan string, 1000) // the names in their certificates
+	clients := make(chan string, 1000) // the Common Name of each client that connects
 	var server atomic.Pointer[tls.Config]
 	trust := func(a certs.Authority) {
 		server.Store(&tls.Config{
@@ -100,7 +100,7 @@ func TestUseCertificates_Rotation(t *testing.T) {
 	require.True(t, held.Held())
 }
 
-// The host of each endpoint must be in the certificate of the member.
+// A member's certificate must be valid for the endpoint's host.
 func TestUseCertificates_Hosts(t *testing.T) {
 	ca := certs.NewAuthority(t)
 	files := ca.IssueFiles(t, t.TempDir(), "client")
@@ -182,8 +182,8 @@ func TestUseCertificates_Files(t *testing.T) {
 	require.Empty(t, config)
 }
 
-// addServiceUser turns authentication on, with a user "service" who may do everything. It returns
-// an etcd client of root.
+// addServiceUser enables authentication and adds a user "service" with the root role. It returns an
+// etcd client for the user root.
 func addServiceUser(t *testing.T, server *lockertest.Server, password string) *clientv3.Client {
 	t.Helper()
 	etcd := server.Etcd()
@@ -203,8 +203,8 @@ func addServiceUser(t *testing.T, server *lockertest.Server, password string) *c
 	return root
 }
 
-// An operator changes the password in etcd, and a moment later in the secret store. A client that
-// runs keeps its locks.
+// A running client keeps its locks if the password changes in etcd shortly before it changes in the
+// secret store.
 func TestUsePassword_Changed(t *testing.T) {
 	for what, connect := range map[string]func(t *testing.T, config clientv3.Config) (locker.Client, error){
 		"NewFromConfig": func(t *testing.T, config clientv3.Config) (locker.Client, error) {
@@ -243,8 +243,8 @@ func TestUsePassword_Changed(t *testing.T) {
 	}
 }
 
-// The secret store has the new password before etcd. Until etcd has it, too, the client logs in
-// with the earlier one. No call fails.
+// If the secret store gets the new password before etcd does, the client keeps using the old one
+// until etcd rejects it, and no call fails.
 func TestUsePassword_StoreFirst(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		root := addServiceUser(t, server, "first")
@@ -259,7 +259,7 @@ func TestUsePassword_StoreFirst(t *testing.T) {
 		for _, password := range []string{"second", "third"} {
 			time.Sleep(time.Minute)
 			store.Store(password)
-			for _, inEtcd := range []string{before, password} { // each change ends the login
+			for _, inEtcd := range []string{before, password} { // each change invalidates the auth token
 				time.Sleep(2 * time.Second)
 				_, err = root.UserChangePassword(t.Context(), "service", inEtcd)
 				require.NoError(t, err)
@@ -270,9 +270,9 @@ func TestUsePassword_StoreFirst(t *testing.T) {
 	})
 }
 
-// The secret store is down while etcd restarts and ends all logins. The client logs in with the
-// last password, without a call of the function. When etcd refuses that password, errors say why
-// there is no other, and the function is called ever more rarely.
+// While the secret store is down, the client logs in again with its last password, without calling
+// the callback. Once etcd rejects that password, errors include the store's failure, and the client
+// backs off between calls to the callback.
 func TestUsePassword_StoreDown(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		root := addServiceUser(t, server, "password")
@@ -298,7 +298,7 @@ func TestUsePassword_StoreDown(t *testing.T) {
 			server.Freeze()
 			time.Sleep(7 * time.Second)
 			server.Thaw()
-			_, err = root.UserChangePassword(t.Context(), "service", "password") // ends the login
+			_, err = root.UserChangePassword(t.Context(), "service", "password") // invalidates the auth token
 			require.NoError(t, err)
 			time.Sleep(2 * lockertest.TTL)
 			require.NoError(t, held.Cause())
@@ -323,8 +323,8 @@ func TestUsePassword_StoreDown(t *testing.T) {
 	})
 }
 
-// A program logs in by requests of its own, with the etcd client of the locks. These requests keep
-// their passwords.
+// UsePassword does not change the passwords in a program's own Authenticate requests on the same
+// etcd client.
 func TestUsePassword_OtherLogins(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		addServiceUser(t, server, "password")
@@ -342,8 +342,8 @@ func TestUsePassword_OtherLogins(t *testing.T) {
 	})
 }
 
-// A password changes in etcd first, and 80 s later where UsePassword reads it. The calls of a
-// service that last go on then. At the start, a wrong password is an error.
+// Long-running calls survive a password that changes in etcd 80 s before it changes in the secret
+// store. For a new client, the stale password is an error.
 func TestUsePassword_EtcdFirst(t *testing.T) {
 	for what, call := range longRunningAndShare {
 		t.Run(what, func(t *testing.T) {
@@ -375,7 +375,7 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 				time.Sleep(30 * time.Second)
 				require.NoError(t, mustLock(t, client, "other", "v").Unlock())
 				require.Empty(t, ended)
-				if what != "Follow" { // nobody has acquired the lock
+				if what != "Follow" { // Follow sees no change, because no one acquires the lock
 					<-done
 				}
 				cancel()
@@ -385,8 +385,8 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 	}
 }
 
-// An operator turns authentication on while a client runs that has never had the right password.
-// Calls that last then end after a minute.
+// If authentication is enabled while a client is running, and etcd has never accepted its password,
+// long-running calls eventually fail.
 func TestUsePassword_NeverAccepted(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		config := server.Config()
@@ -404,8 +404,8 @@ func TestUsePassword_NeverAccepted(t *testing.T) {
 	})
 }
 
-// A secret store replaces the user, as Vault does: it creates the next one, and deletes the last
-// one later. The client keeps its locks.
+// The client keeps its locks when a secret store rotates users as Vault does, by creating the next
+// user and later deleting the previous one.
 func TestUseLogin(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		root := addServiceUser(t, server, "password")
@@ -463,8 +463,8 @@ func TestUsePassword_InvalidArguments(t *testing.T) {
 	require.ErrorContains(t, locker.UseLogin(&clientv3.Config{}, nil), "nil callback")
 }
 
-// With each version of the etcd client, a new client logs in twice: once for the etcd client, and
-// once for all requests of the library.
+// With any version of the etcd client, a new client logs in at most twice: once for the etcd client
+// itself, and once for all of the library's requests.
 func TestLoginsAtTheStart(t *testing.T) {
 	cluster := memetcd.New(memetcd.Config{Members: 3})
 	defer cluster.Close()

@@ -20,7 +20,7 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// Report.Unlock releases its own hold, and never the hold of another goroutine.
+// Report.Unlock releases only its own acquisition, never a later one.
 func TestReport_Unlock(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -41,7 +41,7 @@ func TestReport_Unlock(t *testing.T) {
 	})
 }
 
-// When a hold ends, Done, Held, Cause and Context say so at the same moment.
+// Done, Held, Cause and Context all agree once the lock is no longer held.
 func TestReport_End(t *testing.T) {
 	for what, test := range map[string]struct {
 		end    func(*lockertest.Server, locker.Client)
@@ -78,12 +78,12 @@ func TestReport_End(t *testing.T) {
 	}
 }
 
-// If etcd does not answer from now on, the client loses the lock after Remaining. Etcd deletes the
-// key at least 200 ms later.
+// If etcd stops responding, the client loses the lock after exactly Remaining, which is at least
+// 200 ms less than the TTL.
 func TestReport_Remaining(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		r := mustLock(t, server.NewClient(), "name", "v")
-		time.Sleep(time.Minute + time.Second) // between two renewals
+		time.Sleep(time.Minute + time.Second) // between two keepalives
 		server.Freeze()
 		remaining, frozen := r.Remaining(), time.Now()
 		require.Greater(t, remaining, lockertest.TTL/2)
@@ -93,7 +93,8 @@ func TestReport_Remaining(t *testing.T) {
 	})
 }
 
-// The ctx of a hold also ends with its parent. Its cancel function does not release the lock.
+// A Report's context is also canceled with its parent. Its cancel function does not release the
+// lock.
 func TestReport_Context(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		r := mustLock(t, server.NewClient(), "name", "v")
@@ -116,8 +117,8 @@ func TestReport_Context(t *testing.T) {
 	})
 }
 
-// A transaction with the guard of a hold fails when the hold has ended, even if the client does not
-// know it yet.
+// A guarded transaction fails once the lock is released or lost, even if the client has not noticed
+// yet.
 func TestReport_Guard(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, etcd := server.NewClient(locker.WithPrefix("locks/")), server.Etcd()
@@ -132,7 +133,7 @@ func TestReport_Guard(t *testing.T) {
 		require.NoError(t, first.Unlock())
 		r := <-turn
 		require.False(t, write(first))
-		require.True(t, write(r)) // a hand-over does not create the key again
+		require.True(t, write(r)) // a handoff keeps the key's CreateRevision
 		server.Delete("locks/name")
 		require.False(t, write(r))
 		mustLock(t, server.NewClient(locker.WithPrefix("locks/")), "name", "v")
@@ -142,7 +143,7 @@ func TestReport_Guard(t *testing.T) {
 	})
 }
 
-// These Reports have no hold.
+// A Report that did not acquire a lock behaves as not held.
 func TestReport_NotAcquired(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -159,7 +160,7 @@ func TestReport_NotAcquired(t *testing.T) {
 	})
 }
 
-// A test of a service may create a Report by hand.
+// Users' tests can construct a Report as a literal.
 func TestReport_CreatedByHand(t *testing.T) {
 	done := make(chan struct{})
 	r := locker.Report{Msg: locker.Success, Done: done}
@@ -174,8 +175,7 @@ func TestReport_CreatedByHand(t *testing.T) {
 	}
 }
 
-// The function that works under a hold gets its Report from ctx, whatever call has acquired the
-// lock.
+// Every kind of callback can get its Report from its context.
 func TestReportFromContext(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, etcd := server.NewClient(locker.WithPrefix("locks/")), server.Etcd()
@@ -236,8 +236,8 @@ func TestReportFromContext(t *testing.T) {
 	})
 }
 
-// Of several holds with one name, the innermost one counts. Without a hold, the Report is as for a
-// lock that is taken.
+// If several locks have the same name, ReportFromContext returns the innermost. If there is none,
+// the result looks like a failed try-lock.
 func TestReportFromContext_Nested(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, other := server.NewClient(), server.NewClient(locker.WithPrefix("other/"))
@@ -259,7 +259,7 @@ func TestReportFromContext_Nested(t *testing.T) {
 	})
 }
 
-// Unlock within the work ends its ctx. The call has no lock to release, and says so.
+// Unlocking inside a callback cancels its context, and makes the enclosing call return ErrNotHeld.
 func TestReportFromContext_Unlock(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c, runs := server.NewClient(), 0
@@ -282,15 +282,15 @@ func TestReportFromContext_Unlock(t *testing.T) {
 	})
 }
 
-// A failure is what a test framework prints.
+// A failure collects the message that testify prints for a failed assertion.
 type failure strings.Builder
 
 func (f *failure) Errorf(format string, args ...any) {
 	fmt.Fprintf((*strings.Builder)(f), format, args...)
 }
 
-// Programs compare Reports with == and in tests. If two differ, a test prints a few lines, and
-// reads nothing that the client changes meanwhile: the race detector would notice that.
+// Reports can be compared with ==, reflect.DeepEqual and testify. A mismatch prints only a few
+// lines, and reads none of the client's mutable state, which the race detector would catch.
 func TestReport_Compare(t *testing.T) {
 	c, err := locker.New(machines, 1, 3, t.Context())
 	require.NoError(t, err)
@@ -318,8 +318,7 @@ func TestReport_Compare(t *testing.T) {
 	}))
 }
 
-// Programs write Reports and Stats as JSON. The type with an embedded Report keeps its other
-// fields.
+// Reports and Stats can be encoded as JSON. A struct that embeds a Report keeps its other fields.
 func TestReport_JSON(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()

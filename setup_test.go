@@ -31,8 +31,8 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// machines are the endpoints of the etcd for the tour and the examples. The other tests have
-// servers of their own.
+// machines lists the endpoints of the shared etcd, which the examples and a few real-time tests
+// use. All other tests start their own server.
 var machines []string
 
 // TestMain starts an in-memory etcd server, unless LOCKER_ENDPOINTS names a cluster. Either way, it
@@ -58,7 +58,8 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// serve starts an etcd in memory, with TLS if security is not nil. It returns the address.
+// serve starts an in-memory etcd server and returns its address. It uses TLS if security is
+// non-nil.
 func serve(t *testing.T, security *tls.Config) string {
 	t.Helper()
 	return serveAt(t, "tcp", "127.0.0.1:0", security)
@@ -79,21 +80,21 @@ func serveAt(t *testing.T, network, address string, security *tls.Config) string
 	return address
 }
 
-// simulate runs a test in virtual time, with an etcd in memory. The test fails if it leaves a
-// goroutine behind.
+// simulate runs a test in virtual time against an in-memory etcd server. The test fails if it leaks
+// a goroutine.
 func simulate(t *testing.T, test func(t *testing.T, server *lockertest.Server)) {
 	t.Helper()
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		// The client renews its lease for ever, so synctest does not notice that a test is stuck.
+		// Keepalives advance virtual time forever, so synctest cannot detect a stuck test.
 		stuck := time.AfterFunc(10*time.Hour, func() { panic(t.Name() + " is stuck") })
 		defer stuck.Stop()
 		test(t, lockertest.NewServer(t))
 	})
 }
 
-// mentions reports whether a request contains a key, or a part of one. Its text would say so, too,
-// but takes much longer.
+// mentions reports whether a request contains key as a substring. It searches the wire encoding,
+// because formatting the request as text is much slower.
 func mentions(t *testing.T, req any, key string) bool {
 	message, err := encoding.GetCodecV2("proto").Marshal(req)
 	require.NoError(t, err)
@@ -111,7 +112,7 @@ func mustLock(t *testing.T, c locker.Client, name, value string) locker.Report {
 	return r
 }
 
-// start calls f in another goroutine, and waits until that blocks or ends. The channel receives the
+// start calls f in a new goroutine, waits until it blocks or returns, and returns a channel for its
 // result.
 func start[T any](f func() T) <-chan T {
 	result := make(chan T, 1)
@@ -120,21 +121,21 @@ func start[T any](f func() T) <-chan T {
 	return result
 }
 
-// A proxy stands between clients and an etcd in memory. It may refuse all requests.
+// A proxy sits between clients and an in-memory etcd cluster, and can reject all their requests.
 type proxy struct {
 	*memetcd.Cluster
 	listener *bufconn.Listener
-	log      strings.Builder // of the clients; see logged
+	log      strings.Builder // the clients' warnings; read it with logged
 	handler  slog.Handler    // writes to log
-	ttl      int64           // of new clients
+	ttl      int64           // for new clients, in seconds
 
-	mu         sync.Mutex // guards all below
-	user       string     // of new clients; the password is the same
-	rejectWith codes.Code // OK if the proxy passes requests on
+	mu         sync.Mutex // guards rejectWith and streams
+	user       string     // for new clients; also the password
+	rejectWith codes.Code // OK to forward requests
 	streams    []context.CancelFunc
 }
 
-// behindProxy runs a test in virtual time.
+// behindProxy runs a test in virtual time against a new proxy.
 func behindProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -146,13 +147,13 @@ func behindProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 	})
 }
 
-// logged returns what the clients have logged. They log in other goroutines.
+// logged returns the clients' log, after waiting for their asynchronous logging to finish.
 func (p *proxy) logged() string {
 	synctest.Wait()
 	return p.log.String()
 }
 
-// etcd returns an etcd client whose requests pass through the proxy, and through intercept before.
+// etcd returns an etcd client whose requests pass through intercept and then through the proxy.
 func (p *proxy) etcd(t *testing.T, intercept ...grpc.UnaryClientInterceptor) *clientv3.Client {
 	return p.etcdWith(t, grpc.WithChainUnaryInterceptor(intercept...))
 }
@@ -177,7 +178,8 @@ func (p *proxy) newClient(t *testing.T) locker.Client {
 	return c
 }
 
-// refuse has the proxy refuse all requests, and close the streams. codes.OK ends that.
+// reject closes all streams, and makes the proxy reject every request with the given code. Pass
+// codes.OK to resume forwarding.
 func (p *proxy) reject(with codes.Code) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -216,8 +218,8 @@ func (p *proxy) open(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.Client
 	return open(ctx, desc, cc, method, opts...)
 }
 
-// addUser turns authentication on. New clients are those of a user who may read and write these
-// keys. A key that ends in a slash is a prefix.
+// addUser enables authentication and adds a user who may read and write the given keys. A key that
+// ends in a slash is a prefix. New clients log in as that user.
 func (p *proxy) addUser(t *testing.T, name string, keys ...string) {
 	m, ctx := p.Leader(), t.Context()
 	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
@@ -241,7 +243,8 @@ func permissionFor(key string) *authpb.Permission {
 	return perm
 }
 
-// revoke takes the right to a key away from a user of addUser. It returns a ctx of the user root.
+// revoke removes a permission that addUser granted. It returns a context that is authenticated as
+// root.
 func (p *proxy) revoke(t *testing.T, user, key string) context.Context {
 	token, err := p.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "root"})
 	require.NoError(t, err)
