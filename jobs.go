@@ -88,9 +88,9 @@ func (c Client) Once(ctx context.Context, name, value string, tick time.Time, fn
 	return true, nil
 }
 
-// lockUnlessFinished acquires a job's lock, unless the tick has already been completed. It polls instead of
-// queuing, because a queue would hand the lock to every caller in turn only for each to find the
-// tick complete. Once it is waiting, it survives etcd outages.
+// lockUnlessFinished acquires a job's lock, unless the tick has already been completed. It polls
+// instead of queuing, because a queue would hand the lock to every caller in turn only for each to
+// find the tick complete. Once it is waiting, it survives etcd outages.
 func (c Client) lockUnlessFinished(ctx context.Context, name, value string, tick time.Time) (r Report, err error) {
 	retrier := c.core.NewRetrier(c.prefix + name)
 	var obstacle error // why the last attempt failed; nil until the wait begins
