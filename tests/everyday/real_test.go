@@ -30,8 +30,9 @@ type realCluster struct {
 func newRealCluster(t *testing.T, s situation) *realCluster {
 	flags := []string{"--bcrypt-cost=4", "--unsafe-no-fsync"}
 	if s.healthy {
-		// A simple token holds the Raft index before its login, so a member that is one entry behind
-		// rejects it with a warning, whichever client sends it. JWT tokens have no such race.
+		// A simple token holds the Raft index before its login, so a member that is one entry
+		// behind rejects it with a warning, whichever client sends it. JWT tokens have no such
+		// race.
 		key := filepath.Join(t.TempDir(), "jwt.key")
 		require.NoError(t, os.WriteFile(key, []byte(rand.Text()), 0o600))
 		flags = append(flags, "--auth-token=jwt,sign-method=HS256,priv-key="+key)
@@ -85,7 +86,8 @@ func (c *realCluster) sever(g group) {
 }
 
 var (
-	// alertedRPCs matches the series that the stock alert etcdHighNumberOfFailedGRPCRequests counts.
+	// alertedRPCs matches the series that the stock alert etcdHighNumberOfFailedGRPCRequests
+	// counts.
 	alertedRPCs = regexp.MustCompile(`^grpc_server_handled_total.*"(Unknown|FailedPrecondition|ResourceExhausted|Internal|Unavailable|DataLoss|DeadlineExceeded)"`)
 
 	// slowMachine matches the warnings that report only how busy the test machine is.
