@@ -41,9 +41,10 @@ const (
 // member has rejected its auth token. Clusters that share an ID and reject each other's auth tokens
 // are not detected, because telling them apart takes repeated logins.
 type probes struct {
-	verifyOnce sync.Once       // starts the round for the first lease, and sets verified
-	verified   <-chan struct{} // closed when [Conn.Verify] no longer blocks
-	dialing    sync.Map        // endpoint -> chan struct{}, which is full while a probe dials it
+	dialing sync.Map // endpoint -> chan struct{}, which is full while a probe dials it
+
+	mu       sync.Mutex      // guards verified
+	verified <-chan struct{} // closed when [Conn.Verify] no longer blocks; nil before its first call
 }
 
 // Verify must be called with each newly granted lease before it is used. The first call checks that
@@ -55,7 +56,8 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 		return nil
 	}
 	patience := min(max(verifyWait, 4*c.Delay()), time.Until(limit.Deadline)/2)
-	c.probes.verifyOnce.Do(func() {
+	c.probes.mu.Lock()
+	if c.probes.verified == nil {
 		ctx, done := context.WithTimeout(c.life, patience)
 		c.probes.verified = ctx.Done()
 		c.cluster.beginProbes(0)
@@ -63,9 +65,11 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 			defer done()
 			c.probeEndpoints(lease)
 		})
-	})
+	}
+	verified := c.probes.verified
+	c.probes.mu.Unlock()
 	select {
-	case <-c.probes.verified:
+	case <-verified:
 	case <-limit.Ctx.Done():
 	}
 	return c.Usable()
