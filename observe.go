@@ -38,7 +38,7 @@ type Stats struct {
 
 	// Lease status.
 	Sessions     int           // number of live leases
-	LastRenewal  time.Time     // when etcd last acknowledged a keepalive; zero if it never has
+	LastRenewal  time.Time     // when etcd last acknowledged a keepalive for a live lease; zero if there is none
 	RenewalDelay time.Duration // round-trip time of that keepalive
 
 	// Request counters.

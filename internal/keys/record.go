@@ -69,8 +69,8 @@ func (r Record) Origin() time.Time {
 // is false if the tick key exists but does not contain a tick.
 //
 // Older clients, and users without permission for the other keys, don't write the status, so it is
-// trusted only if it names the current tick and is no older than the tick key. Without a valid
-// status, the tick is assumed to have succeeded.
+// trusted only if it names the current tick and doesn't predate the creation of the tick key.
+// Without a valid status, the tick is assumed to have succeeded.
 func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 	if tick != nil {
 		if r.Tick, ok = ParseTick(tick.Value); !ok {

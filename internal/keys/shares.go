@@ -41,9 +41,10 @@ func ShareOf(replicas []Replica, joined int64) Share {
 		return cmp.Or(cmp.Compare(b.Knows, a.Knows), cmp.Compare(a.Joined, b.Joined))
 	})
 	for len(replicas) > 0 {
-		// The partitions from next up to end are known only to the first i+1 replicas. The group is
-		// the shortest such prefix with the most of these partitions per replica. Its members are
-		// at least as busy as the average replica, so they leave the lower partitions to the rest.
+		// Only the first i+1 replicas know of the partitions in [next, end). The group is the first
+		// i+1 replicas for the smallest i that maximizes those partitions per replica. Its members
+		// are at least as busy as the average replica, so they leave the lower partitions to the
+		// rest.
 		end, group, from := replicas[0].Knows, 0, 0
 		for i := range replicas {
 			next := 0

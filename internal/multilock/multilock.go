@@ -25,7 +25,7 @@ type Locks interface {
 const maxBatch = 256
 
 // Acquire acquires n locks. If Wait fails, Acquire returns its error, and the caller still holds
-// the first held locks but no others.
+// locks 0 through held-1 but no others.
 //
 // Acquire waits for one lock and then tries a batch of the following locks concurrently. If one of
 // them is contended, it releases the locks after that one and waits for it. The batch size then

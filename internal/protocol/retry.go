@@ -21,9 +21,10 @@ const (
 	maxRetry = 5 * time.Second
 )
 
-// A Retrier decides whether a long-running call, such as Lead, continues after an error. Transient
-// errors never stop the call. A rejection stops it immediately if etcd has yet to accept any of its
-// requests, and after that only once the rejections have lasted for maxRejected.
+// A Retrier decides whether a long-running call, such as Lead, continues after an error. Errors
+// that can clear without a restart never stop the call: transient errors, a lost lock, a full etcd,
+// and a password that is being rotated. Any other rejection stops it immediately if etcd has yet to
+// accept any of its requests, and after that only once the rejections have lasted for maxRejected.
 type Retrier struct {
 	client *Client
 	key    string    // the lock's key, for logging

@@ -126,7 +126,7 @@ func (r Replica) expectsOtherTick() bool {
 
 // Recorded returns the replica's state after storing the update from a [Record] decision.
 func (r Replica) Recorded(u keys.Update) Replica {
-	// An update that changes the tick starts the schedule, and is picked up by the next read.
+	// Skip an update that changes the tick: it starts the schedule, and the next read picks it up.
 	if u.Tick.Equal(r.record.Tick) {
 		r.record, r.outdated = u.Record, false
 	}

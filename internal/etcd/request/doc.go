@@ -10,8 +10,8 @@
 //
 // # Files
 //
-// Start with conn.go, where [Conn] combines the state of the jobs below, and with clients.go, which
-// wraps the gRPC clients so that requests take part in those jobs.
+// Start with conn.go, where [Conn] combines the components below, and with clients.go, which wraps
+// the gRPC clients so that every request passes through them.
 //
 // Retries and hedging:
 //

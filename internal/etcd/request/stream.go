@@ -38,9 +38,9 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 		if err != nil {
 			return nil, err
 		}
-		// Skip a stream that was closed while it waited to be claimed. One that was opened during
-		// this call is returned even if it is closed, because only the caller backs off before
-		// trying again.
+		// Skip a stream that was closed while it waited to be claimed. Return one that was opened
+		// during this call even if it is closed, because retrying here would log in repeatedly
+		// without the caller's backoff.
 		if s := r.value; o.forget(r) && (s.Client.Context().Err() == nil || !r.receivedAt.Before(began)) {
 			cancel := s.Cancel
 			stop := context.AfterFunc(life, cancel)

@@ -64,8 +64,8 @@ func startChild(argv []string) (*child, error) {
 }
 
 // reap collects the status of every child that has exited or stopped, and reports whether no
-// children remain. In that case no other descendants remain either, because the guard adopts
-// orphans.
+// children remain and the command's process group is gone. On Linux, no other descendants remain
+// then either, because the guard adopts orphans.
 func (c *child) reap() (none bool) {
 	for {
 		var w unix.WaitStatus

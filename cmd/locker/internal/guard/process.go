@@ -29,9 +29,9 @@ type Process struct {
 	settings *unix.Termios // terminal settings before the command started; nil in the background
 }
 
-// Start starts a guard, which starts the command when it receives its first order. The command is
-// sent over the socket instead of in the guard's arguments, so that `pkill -9 -f COMMAND` spares
-// the guard, which can then kill the remaining processes.
+// Start starts a guard, which starts the command once it receives a deadline in the future. The
+// command is sent over the socket instead of in the guard's arguments, so that `pkill -9 -f
+// COMMAND` spares the guard, which can then kill the remaining processes.
 func Start(argv, environment []string, leave bool) (*Process, error) {
 	g := &Process{Exited: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
 	if _, err := unix.Wait4(-1, nil, unix.WNOHANG, nil); err == nil {

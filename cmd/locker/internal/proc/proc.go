@@ -30,9 +30,9 @@ const (
 	hostName = "uts:[4026531838]"
 )
 
-// foreignPIDNamespace returns the number of this process's PID namespace if it is a container's but
-// the hostname is the host's, and "" otherwise. Besides a shared UTS namespace, it detects host
-// networking, with which Docker copies the hostname.
+// foreignPIDNamespace returns the number of this process's PID namespace if the process is in a
+// container that uses the host's hostname, and "" otherwise. A container gets that hostname by
+// sharing the host's UTS namespace or, under Docker, by using host networking.
 func foreignPIDNamespace() string {
 	pids, err := os.Readlink("/proc/self/ns/pid")
 	if err != nil || pids == hostPIDs {
