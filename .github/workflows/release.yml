@@ -9,7 +9,7 @@ permissions: {}
 
 jobs:
   packages:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
       contents: write

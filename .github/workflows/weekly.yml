@@ -15,7 +15,7 @@ jobs:
     uses: ./.github/workflows/ci.yml
 
   weekly:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
