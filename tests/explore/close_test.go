@@ -43,13 +43,12 @@ func (c *client) checkLeases() {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	noQuorum := c.unresponsive > 1 // grants have waited inside etcd, so lateGrant doesn't show them
-	if resp == nil || c.lateGrant || noQuorum || c.restores > 0 {
+	if resp == nil || c.restores > 0 {
 		return
 	}
 	c.leasesChecked = true
 	for _, l := range resp.Leases {
-		if c.owners[l.ID] == c.name && !c.mayLeave(l.ID) {
+		if c.owners[l.ID] == c.name && !c.lateGrants[l.ID] && !c.mayLeave(l.ID) {
 			c.broken("client %s is closed but left a lease behind", c.name)
 		}
 	}
