@@ -329,8 +329,8 @@ func (j *job) step(ctx context.Context) (pause time.Duration, err error) {
 	if r.Msg != Success {
 		return soon, r.Err
 	}
-	if failed, err := j.act(ctx, r); failed || err != nil {
-		return soon, err // gives a healthier replica a chance at the lock
+	if failed, err := j.act(ctx, r); failed && j.replica.Failing() || err != nil {
+		return soon, err // after repeated failures, gives a healthier replica a chance at the lock
 	}
 	return 0, nil
 }

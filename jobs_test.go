@@ -791,6 +791,24 @@ func TestSchedule_FailedRun(t *testing.T) {
 	})
 }
 
+// An isolated failure is retried after a second, so a frequent job misses no tick.
+func TestSchedule_FailsOnce(t *testing.T) {
+	const interval = 2 * time.Second
+	withFleet(t, every(interval), func(t *testing.T, f *fleet) {
+		tried := map[time.Duration]bool{}
+		f.work = func(_ context.Context, r run) error {
+			if !tried[r.tick] {
+				tried[r.tick] = true
+				return errOwn
+			}
+			return nil
+		}
+		f.start("a")
+		f.until(10*interval + 1500*time.Millisecond)
+		require.Equal(t, multiples(interval, 1, 10), f.take())
+	})
+}
+
 // The backoff after a failed run never delays the next tick.
 func TestSchedule_FailsAtEachTick(t *testing.T) {
 	const interval = 5 * time.Minute

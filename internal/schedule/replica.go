@@ -115,6 +115,9 @@ func (r Replica) backOff(now time.Time, record keys.Record) Replica {
 	return r
 }
 
+// Failing reports whether the replica has read of a failed run since a tick was last completed.
+func (r Replica) Failing() bool { return r.backoff > 0 }
+
 // expectsOtherTick reports whether the recorded next tick differs from this replica's.
 func (r Replica) expectsOtherTick() bool {
 	if _, ahead := r.recordIsAhead(); ahead || r.record.Tick.IsZero() {
