@@ -903,6 +903,21 @@ func TestSchedule_Interval(t *testing.T) {
 	})
 }
 
+// A run by hand restarts the interval of such a schedule, also for a replica that starts later.
+func TestSchedule_IntervalAfterARunByHand(t *testing.T) {
+	withFleet(t, func(last time.Time) time.Time { return last.Add(time.Hour) }, func(t *testing.T, f *fleet) {
+		a := f.start("a")[0]
+		f.until(50 * time.Minute)
+		_, err := f.server.newClient(t).Once(t.Context(), "job", "v", time.Now(), count(new(int)))
+		require.NoError(t, err)
+		f.until(70 * time.Minute)
+		a.stop()
+		f.start("b")
+		f.until(2*time.Hour + time.Minute)
+		require.Equal(t, []time.Duration{110 * time.Minute}, f.take())
+	})
+}
+
 // A daylight saving transition neither moves nor skips a run, as long as the tick's local time
 // exists on that day.
 func TestSchedule_DaylightSavingTime(t *testing.T) {

@@ -87,10 +87,13 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, comp
 	case revision != r.revision && revision != 0:
 		r = r.backOff(now, record)
 	}
+	// Older clients record no next tick. Once keeps the recorded one, although its run moves the
+	// ticks of a schedule that counts from the last run.
+	unrecorded := advanced && (record.Next.IsZero() || record.Next.Equal(r.record.Next))
 	r.record, r.revision, r.failed = record, revision, time.Time{}
 
 	reviewing := !r.review.IsZero() && !now.Before(r.review)
-	r.outdated = complete && (reviewing || r.outdated || advanced && record.Next.IsZero()) && r.expectsOtherTick()
+	r.outdated = complete && (reviewing || r.outdated || unrecorded) && r.expectsOtherTick()
 	if reviewing {
 		r.review = time.Time{}
 		if again := r.started.Add(deployTime); r.outdated && !record.Next.IsZero() && now.Before(again) {
