@@ -39,6 +39,8 @@ func (h *held) runOnce(o Options, run func() error) error {
 		show.Notice("%s also ran %s ago, in the previous interval; if this happens every time, shift the -every intervals, for example with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
 	}
 	if err := run(); err != nil {
+		// After a signal, recording the failure counts toward cleanupTimeout.
+		h.hurry = h.hurry || exit.StatusOf(err) > exit.Signal
 		// Only monitoring needs the record of a failure, so it gets one attempt and its error is
 		// ignored.
 		if lost := exit.StatusOf(err) == exit.Lost && err.Error() != ""; !lost {
