@@ -75,3 +75,13 @@ func TestOverview_ConfigVariable(t *testing.T) {
 	overview(&help)
 	require.Contains(t, help.String(), "LOCKER_CONFIG")
 }
+
+// Package flag quotes a rejected value in its error, which cron would then mail.
+func TestDispatch_CredentialsInEndpoints(t *testing.T) {
+	for _, line := range []string{"-endpoints root:secret@a:1 get a", "get a --endpoints=https://root:secret@a:1", "run -endpoints root:secret@a:1 a -- true"} {
+		err := dispatch(strings.Fields(line))
+		require.ErrorContains(t, err, "-endpoints: an endpoint must not contain credentials", line)
+		require.NotContains(t, err.Error(), "secret", line)
+		require.Equal(t, exit.Usage, exit.StatusOf(err), line)
+	}
+}

@@ -109,7 +109,7 @@ func (c command) fail(args []string, err error) error {
 // command is the command line that shows the same help.
 func helpOr(err error, command string, show func()) error {
 	if !errors.Is(err, flag.ErrHelp) {
-		return exit.Usagef("%v; see %s", err, command)
+		return exit.Usagef("%v; see %s", connect.Redact(err), command)
 	}
 	show()
 	return nil

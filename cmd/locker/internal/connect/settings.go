@@ -52,6 +52,15 @@ func (e *endpoints) Set(text string) error {
 
 var errCredentials = errors.New("an endpoint must not contain credentials; use --user or ETCDCTL_USER")
 
+// Redact returns a flag parsing error without the rejected value if that is an endpoint with
+// credentials. It compares the text, because package flag doesn't wrap errors.
+func Redact(err error) error {
+	if strings.HasSuffix(err.Error(), errCredentials.Error()) {
+		return fmt.Errorf("-endpoints: %w", errCredentials)
+	}
+	return err
+}
+
 // parseEndpoint validates an endpoint and returns it in a form that the etcd client can dial.
 func parseEndpoint(endpoint string) (string, error) {
 	scheme, address, hasScheme := strings.Cut(endpoint, "://")
