@@ -3,6 +3,7 @@ package dial
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 func TestRetryLogin(t *testing.T) {
@@ -55,6 +57,36 @@ func TestRetryLogin(t *testing.T) {
 				require.ErrorIs(t, err, c.is)
 				require.Equal(t, c.is == request.ErrNoAnswer, ctx.Err() != nil)
 			})
+		})
+	}
+}
+
+// When many processes start together, every login is slow, and each hedge slows it down further. A
+// login that hangs must still be hedged in time.
+func TestRetryLogin_HedgesLate(t *testing.T) {
+	for _, c := range []struct {
+		timeout, first time.Duration // first is how long the first attempt takes
+		attempts       int
+	}{
+		{5 * time.Second, 3500 * time.Millisecond, 1},
+		{30 * time.Second, 20 * time.Second, 1},
+		{5 * time.Second, time.Hour, 3},
+		{2 * time.Second, time.Hour, 3},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var attempts atomic.Int64
+			invoke := func(ctx context.Context, _ string, _, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
+				took := 900 * time.Millisecond
+				if attempts.Add(1) == 1 {
+					took = c.first
+				}
+				syncutil.Sleep(ctx, took)
+				return ctx.Err()
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), c.timeout)
+			defer cancel()
+			require.NoError(t, retryLogin(3)(ctx, "Authenticate", nil, &pb.AuthenticateResponse{}, nil, invoke), "%+v", c)
+			require.EqualValues(t, c.attempts, attempts.Load(), "%+v", c)
 		})
 	}
 }

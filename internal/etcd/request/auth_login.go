@@ -139,8 +139,14 @@ func LogIn(ctx context.Context, members int, send func(context.Context) (*pb.Aut
 	defer c.Close()
 	c.Members = func() int { return members }
 	deadline, _ := ctx.Deadline()
-	hedge := max(time.Until(deadline)/4, time.Second)
-	limit := c.loginLimit(ctx, deadline.Add(time.Second), hedge) // lets ctx expire first
+	limit := c.loginLimit(ctx, deadline.Add(time.Second), loginInterval) // lets ctx expire first
+	if members != 1 {
+		// Hedge late, but leave the hedge a second if possible. No lease is waiting yet, and the
+		// likely cause of a slow login is that many processes have started together, in which case
+		// early hedges would make them all time out.
+		left := time.Until(deadline)
+		limit.Interval = max(left-max(left/4, time.Second), time.Second)
+	}
 	r := do(limit, c, func(ctx context.Context) (*pb.AuthenticateResponse, error) { return send(unmark(ctx)) })
 	return r.Value, r.Err
 }
