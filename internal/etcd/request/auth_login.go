@@ -42,6 +42,10 @@ const (
 	// duplicate is as expensive as the original.
 	loginTimeout = maxDelay
 
+	// restartWindow is how long after a broken connection etcd is assumed to be busy with the
+	// logins that follow a restart.
+	restartWindow = time.Minute
+
 	// loginRound is how long the client waits before it abandons all attempts and starts over.
 	loginRound = 5 * time.Minute
 
@@ -82,6 +86,11 @@ func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T,
 func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send func(context.Context) (T, error)) {
 	// A lease has to survive a login that goes to an unresponsive member.
 	hedge := cmp.Or(l.conn.TTL/4, loginInterval)
+	// After a restart, though, all clients log in together, and early hedges would multiply that
+	// load. They aren't needed then, because gRPC doesn't use a member that it can't reconnect to.
+	if l.conn.sinceDisconnect() < restartWindow {
+		hedge = loginInterval
+	}
 	r := Result[T]{Err: ErrNoAnswer}
 	// Never time out, because that would fail callers that still have time left.
 	for errors.Is(r.Err, ErrNoAnswer) && ctx.Err() == nil {

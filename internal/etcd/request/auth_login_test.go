@@ -11,6 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 func TestShareAuthToken_OneRequestForAll(t *testing.T) {
@@ -70,6 +72,34 @@ func TestShareAuthToken_Backoff(t *testing.T) {
 				synctest.Wait()
 				require.EqualValues(t, i+1, s.requests.Load(), "TTL %v, after %v s", ttl, seconds)
 			}
+		})
+	}
+}
+
+// After a restart, logins are slow because every client sends one, so early hedges would overload
+// etcd. Other errors are no sign of a restart, and a lease may depend on the early hedge.
+func TestShareAuthToken_NoEarlyHedgeAfterARestart(t *testing.T) {
+	broken := status.Error(codes.Unavailable, "error reading from server: EOF")
+	for _, c := range []struct {
+		err        error
+		ago, hedge time.Duration
+	}{
+		{broken, time.Second, loginInterval},
+		{rpctypes.ErrGRPCStopped, time.Second, loginInterval},
+		{broken, restartWindow, 1250 * ms},
+		{rpctypes.ErrGRPCNoLeader, time.Second, 1250 * ms},
+		{rpctypes.ErrInvalidAuthToken, time.Second, 1250 * ms},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			s := newLoginServer(t)
+			s.conn.TTL, s.conn.Members, s.ignoreFirst = 5*time.Second, func() int { return 3 }, 1
+			defer s.conn.Close()
+			s.conn.Failed(c.err)
+			time.Sleep(c.ago)
+			began := time.Now()
+			_, err := s.logIn(t.Context())
+			require.NoError(t, err)
+			require.Equal(t, c.hedge+time.Second, time.Since(began), "%v after %v", c.ago, c.err)
 		})
 	}
 }

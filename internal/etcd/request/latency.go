@@ -1,8 +1,13 @@
 package request
 
 import (
+	"errors"
 	"sync"
 	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // Bounds on the delay before a hedge.
@@ -21,6 +26,8 @@ type responseTracker struct {
 	fastest      time.Duration // lowest recent latency, which approximates the network round trip
 	lastResponse time.Time     // zero until the first response
 	lastErr      error         // most recent transient error since lastResponse
+
+	lastDisconnect time.Time // zero until a connection breaks
 }
 
 // Responded records that etcd has just responded.
@@ -32,9 +39,28 @@ func (r *responseTracker) Responded() {
 
 // Failed records a transient error for [Conn.LastErr].
 func (r *responseTracker) Failed(err error) {
+	r.NoteDisconnect(err)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lastErr = err
+}
+
+// NoteDisconnect records the time if err means that a connection broke or a member stopped.
+// [Conn.Failed] calls it too.
+func (r *responseTracker) NoteDisconnect(err error) {
+	// After Error, only gRPC's own errors still have a status code.
+	if err = Error(err); status.Code(err) == codes.Unavailable || errors.Is(err, rpctypes.ErrStopped) {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.lastDisconnect = time.Now()
+	}
+}
+
+// sinceDisconnect returns the time since a connection last broke.
+func (r *responseTracker) sinceDisconnect() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Since(r.lastDisconnect)
 }
 
 // learn updates the latency estimates with a response time. delay is what [Conn.Delay] returned
