@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/metadata"
 )
 
 // "Lease exists" is a success only if the call itself may have granted the lease.
@@ -37,6 +38,26 @@ func TestGrant_Outcomes(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Grants are hedged late, so a member that knows it is partitioned must be made to reject them.
+func TestGrant_PartitionedMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := newConn(t)
+		conn.Use(nil, &fakeEtcd{grant: func(ctx context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
+			if attempt > 2 {
+				return granted(60), nil
+			}
+			if md, _ := metadata.FromOutgoingContext(ctx); len(md.Get(rpctypes.MetadataRequireLeaderKey)) > 0 {
+				return nil, rpctypes.ErrGRPCNoLeader
+			}
+			return hang[*pb.LeaseGrantResponse](ctx)
+		}}, nil)
+		began := time.Now()
+		_, err := Grant(within(5*time.Second), conn, time.Minute, 0)
+		require.NoError(t, err)
+		require.Less(t, time.Since(began), 100*ms)
+	})
 }
 
 // A deposed etcd leader acknowledges keepalives that the cluster never sees.
