@@ -2,6 +2,7 @@ package run
 
 import (
 	"context"
+	"strings"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -10,12 +11,41 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
+
+// A successful run records when the next interval starts, from which `locker check` derives its
+// default limit.
+func TestRunOnce_NextTick(t *testing.T) {
+	for args, interval := range map[string]time.Duration{
+		"-every 10m": 10 * time.Minute, "-every 10m -from 3m": 10 * time.Minute,
+		"-every 1d": 24 * time.Hour, "-every 1d -from 12h": 24 * time.Hour, "-every 1w -from 5d": 7 * 24 * time.Hour,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			flags := cli.NewFlagSet()
+			o := NewOptions(flags)
+			require.NoError(t, flags.Parse(strings.Fields(args)))
+			require.NoError(t, o.complete([]string{"job", "--", "true"}, "cron"))
+			c := new(connect.Settings).NewConn(lockertest.NewServer(t).NewClient())
+			r := c.Locks.Lock("job", o.value, nil)
+			require.NoError(t, r.Err)
+			h := &held{Conn: c, reports: []locker.Report{r}, lost: context.Background()}
+			var err error
+			h.job, err = h.readJob(t.Context(), *o)
+			require.NoError(t, err)
+
+			require.NoError(t, h.runOnce(*o, func() error { return nil }))
+			recorded, err := state.Job(t.Context(), c, "job")
+			require.NoError(t, err)
+			require.Equal(t, interval, recorded.Next.Sub(recorded.Tick), args)
+		})
+	}
+}
 
 // If a signal kills a job's command, the run records the failure, but an unresponsive etcd delays
 // its exit by no more than cleanupTimeout in total.
