@@ -126,6 +126,10 @@ func TestJobs_MissingPermissions(t *testing.T) {
 		}
 		require.EqualValues(t, 3, r.denied.Load(), "the batch, and one request for each restricted job")
 
+		jobs, err = Jobs(t.Context(), c, "all", "no-status")
+		require.NoError(t, err)
+		require.Zero(t, jobs[0].Denied, "two jobs are the smallest batch")
+
 		_, err = Jobs(t.Context(), c, "all", "nothing")
 		require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
 		require.ErrorContains(t, err, "read nothing/.once: ")
