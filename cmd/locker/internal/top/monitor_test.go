@@ -88,6 +88,24 @@ func TestMonitor_FlappingWatch(t *testing.T) {
 	})
 }
 
+// If the watch reopens during a scan, it may have missed the release of a lock that it reported
+// earlier, so the scan's result wins. A gap that leaves the watch open doesn't discard its events.
+func TestMonitor_GapDuringScan(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := new(connect.Settings).NewConn(lockertest.NewServer(t).NewClient())
+		keysAfter := func(gap etcd.Event) []string {
+			m := &monitor{conn: c, mirror: mirrorOf()}
+			gaps := m.mirror.beginRead()
+			m.handle(put("a", "web", 201, 1))
+			m.handle(gap)
+			m.mirror.scanned(keyspace(), 200, gaps, epoch)
+			return keysOf(m.mirror)
+		}
+		require.Empty(t, keysAfter(etcd.Event{Opened: 202}))
+		require.Equal(t, []string{"a"}, keysAfter(etcd.Event{}))
+	})
+}
+
 func TestRestAfter(t *testing.T) {
 	require.Equal(t, 200*time.Second, restAfter(10*time.Second, 1_000_000), "a slow scan of a huge keyspace")
 	require.Less(t, restAfter(5*time.Second, 200), time.Second, "a small scan that waited out an outage")
