@@ -2,7 +2,9 @@ package exit
 
 import (
 	"fmt"
+	"os/signal"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -16,4 +18,13 @@ func TestReport_Rejected(t *testing.T) {
 		require.Equal(t, NoPermission, Report(fmt.Errorf("lock a: %w", rejection), &printed))
 		require.Contains(t, printed.String(), advice)
 	}
+}
+
+// `nohup locker watch` must survive a hangup.
+func TestDelaySignals_Ignored(t *testing.T) {
+	signal.Ignore(syscall.SIGHUP)
+	defer signal.Reset(syscall.SIGHUP)
+	_, done := DelaySignals(0)
+	defer done()
+	require.True(t, signal.Ignored(syscall.SIGHUP))
 }
