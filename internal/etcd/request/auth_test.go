@@ -131,7 +131,7 @@ func TestShareAuthToken_RejectedDuringGracePeriod(t *testing.T) {
 		require.NoError(t, conn.read(time.Minute))
 		require.Equal(t, 1, network.Logins()-before)
 		require.Less(t, time.Since(began), authTokenGrace+200*ms)
-		require.Less(t, requests.Load(), int64(60), "without the backoff, there are over 200")
+		require.Less(t, requests.Load(), int64(150), "with jitter there are 40 to 90, and without the backoff over 300")
 	})
 }
 
