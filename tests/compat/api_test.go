@@ -14,7 +14,7 @@ import (
 // Every program that compiles with an earlier version still compiles with the current one.
 // Additions to the API are allowed.
 func TestAPI(t *testing.T) {
-	for _, commit := range []string{released, latest} {
+	for _, commit := range []string{released, beforeRuns} {
 		before := checkout(t, commit)
 		for _, folder := range []string{".", "lockertest", "extra/gocron", "extra/prometheus"} {
 			for _, change := range apidiff.Changes(api(t, filepath.Join(before, folder)), api(t, filepath.Join(root(t), folder))).Changes {

@@ -19,7 +19,7 @@ import (
 func TestReaders(t *testing.T) {
 	folder := filepath.Join(root(t), "tests", "compat")
 	programs := []string{build(t, folder, "./readers"), build(t, folder, "./readers")}
-	for _, commit := range []string{firstShares, latest} {
+	for _, commit := range []string{firstShares, beforeRuns} {
 		before := checkout(t, commit)
 		require.NoError(t, os.CopyFS(filepath.Join(before, "readers"), os.DirFS(filepath.Join(folder, "readers"))))
 		programs = append(programs, build(t, before, "./readers"))

@@ -31,7 +31,7 @@ var changed = map[string]map[string]string{released: {
 	"TestHolders":           "It compares whole values, and Holder has the new field LeaseID.",
 	"TestFollow":            "The same.",
 	"TestSemaphore_Holders": "The same.",
-}, latest: {
+}, beforeRuns: {
 	"TestSchedule_Changed": "Changing the schedule no longer triggers a run.",
 	"TestShare_FnPanics":   "It calls runtime.Goexit in place of a panic, and that counts as a return.",
 	"TestReport_JSON":      "A failed wait behind another goroutine of the same client now names the holder.",
@@ -52,11 +52,11 @@ func TestReleasedTests(t *testing.T) {
 		// The test helpers of these versions need internal/request.
 		{released, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
 		{released, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
-		{latest, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
-		{latest, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
-		{latest, "examples/service", ".", []string{"examples/service/*.go", "internal/request/*.go"}},
-		{latest, "extra/gocron", ".", []string{"extra/gocron/*_test.go", "internal/request/*.go"}},
-		{latest, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go", "internal/request/*.go"}},
+		{beforeRuns, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
+		{beforeRuns, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
+		{beforeRuns, "examples/service", ".", []string{"examples/service/*.go", "internal/request/*.go"}},
+		{beforeRuns, "extra/gocron", ".", []string{"extra/gocron/*_test.go", "internal/request/*.go"}},
+		{beforeRuns, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go", "internal/request/*.go"}},
 	} {
 		t.Run(c.commit[:7]+" "+path.Join(c.module, c.pkg), func(t *testing.T) {
 			program := filepath.Join(t.TempDir(), "released.test")
