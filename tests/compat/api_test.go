@@ -14,10 +14,15 @@ import (
 // Every program that compiles with an earlier version still compiles with the current one.
 // Additions to the API are allowed.
 func TestAPI(t *testing.T) {
-	for _, commit := range []string{released, beforeRuns} {
+	t.Parallel()
+	current := map[string]*types.Package{}
+	for _, folder := range []string{".", "lockertest", "extra/gocron", "extra/prometheus"} {
+		current[folder] = api(t, filepath.Join(root(t), folder))
+	}
+	for _, commit := range []string{released, beforeRuns, latest, latestAPI} {
 		before := checkout(t, commit)
-		for _, folder := range []string{".", "lockertest", "extra/gocron", "extra/prometheus"} {
-			for _, change := range apidiff.Changes(api(t, filepath.Join(before, folder)), api(t, filepath.Join(root(t), folder))).Changes {
+		for folder, now := range current {
+			for _, change := range apidiff.Changes(api(t, filepath.Join(before, folder)), now).Changes {
 				assert.True(t, change.Compatible, "%s: %s: %s", commit[:7], folder, change.Message)
 			}
 		}

@@ -24,10 +24,11 @@ import (
 // Earlier and current clients can share locks, semaphores and jobs, even if some of them are
 // killed.
 func TestVersions(t *testing.T) {
+	t.Parallel()
 	folder := filepath.Join(root(t), "tests", "compat")
 	worker, slots := build(t, folder, "./worker"), build(t, folder, "./worker", "-tags=slots")
 	once, schedule := build(t, folder, "./ticks"), build(t, folder, "./ticks", "-tags=schedule")
-	for _, commit := range []string{firstLocks, firstSemaphores, released, firstShares, beforeRuns} {
+	for _, commit := range []string{firstLocks, firstSemaphores, released, firstShares, beforeRuns, latest} {
 		before := checkout(t, commit)
 		for _, program := range []string{"worker", "ticks", "try"} {
 			require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))
@@ -199,8 +200,13 @@ func newLock(t *testing.T, slots int) *lock {
 // start starts a worker, and returns its number. The worker is killed when the test finishes.
 func (l *lock) start(t *testing.T, program string) int {
 	t.Helper()
-	number := len(l.workers)
-	w := &worker{Cmd: exec.Command(program, strings.Join(machines, ","), l.name, strconv.Itoa(number), l.store, strconv.Itoa(l.slots))}
+	return l.launch(t, exec.Command(program, strings.Join(machines, ","), l.name, strconv.Itoa(len(l.workers)), l.store, strconv.Itoa(l.slots)))
+}
+
+// launch is like start, for any command that behaves like a worker.
+func (l *lock) launch(t *testing.T, cmd *exec.Cmd) int {
+	t.Helper()
+	number, w := len(l.workers), &worker{Cmd: cmd}
 	w.Stdout, w.Stderr = l.stdout, os.Stderr
 	var err error
 	w.input, err = w.StdinPipe()
