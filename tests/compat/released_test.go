@@ -2,12 +2,10 @@ package compat
 
 import (
 	"encoding/json"
-	"maps"
 	"os"
 	"os/exec"
 	"path"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 
@@ -37,7 +35,24 @@ var changed = map[string]map[string]string{released: {
 	"TestReport_JSON":      "A failed wait behind another goroutine of the same client now names the holder.",
 
 	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
+
+	// With jitter, the first poll of the outage can start too late to time out before the deadline.
+	// The error then matches both ErrNoAnswer and LockDenied, as it did in this version.
+	"TestOnce_CtxEndsAfterAnOutage/10s": "It is flaky on its own version too, and latest has the corrected test.",
+}, latest: {
+	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
+
+	"TestArguments_Dash/run_-every_1d_NAME_--_echo_ran": "Durations accept days, so 1d is no longer a usage error.",
 }}
+
+// skipPattern returns a value for -test.skip that matches the commit's changed tests and subtests.
+func skipPattern(commit string) string {
+	var patterns []string
+	for name := range changed[commit] {
+		patterns = append(patterns, "^"+strings.ReplaceAll(name, "/", "$/^")+"$")
+	}
+	return strings.Join(patterns, "|")
+}
 
 // The current code passes the black-box tests of earlier versions. The first case is a program
 // written for the original package. The second, package peers, has tests adapted from etcd's Mutex
@@ -57,16 +72,23 @@ func TestReleasedTests(t *testing.T) {
 		{beforeRuns, "examples/service", ".", []string{"examples/service/*.go", "internal/request/*.go"}},
 		{beforeRuns, "extra/gocron", ".", []string{"extra/gocron/*_test.go", "internal/request/*.go"}},
 		{beforeRuns, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go", "internal/request/*.go"}},
+		{latest, ".", ".", []string{"*_test.go"}},
+		{latest, ".", "./lockertest", []string{"lockertest/*_test.go"}},
+		{latest, "examples/service", ".", []string{"examples/service/*.go"}},
+		{latest, "extra/gocron", ".", []string{"extra/gocron/*_test.go"}},
+		{latest, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go"}},
+		{latest, "tests/command", ".", []string{"tests/command/*_test.go"}}, // builds the current CLI
 	} {
 		t.Run(c.commit[:7]+" "+path.Join(c.module, c.pkg), func(t *testing.T) {
 			program := filepath.Join(t.TempDir(), "released.test")
 			run(t, exec.CommandContext(t.Context(), "go", "test", "-C", filepath.Join(root(t), c.module), "-vet=off", "-overlay", overlay(t, c.commit, c.files), "-c", "-o", program, c.pkg))
-			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip=^("+strings.Join(slices.Collect(maps.Keys(changed[c.commit])), "|")+")$")
+			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern(c.commit))
 			cmd.Dir = filepath.Join(root(t), c.module)
 			cmd.Env = append(os.Environ(), "LOCKER_ENDPOINTS="+strings.Join(machines, ","))
 			out, err := cmd.CombinedOutput()
 			assert.NoError(t, err, "%s", out)
 			assert.Contains(t, string(out), "\n--- PASS: Test")
+			t.Logf("%d tests and examples passed", strings.Count(string(out), "\n--- PASS: "))
 		})
 		// One of the examples leaves an application key behind.
 		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), "", clientv3.WithPrefix())
@@ -75,12 +97,12 @@ func TestReleasedTests(t *testing.T) {
 }
 
 // overlay returns a file for the go command's -overlay flag. It hides the current tests of package
-// locker and their helpers, and adds the commit's helpers and the files that match patterns.
+// locker, and replaces the test helpers and the files that match patterns with those of the commit.
 func overlay(t *testing.T, commit string, patterns []string) (file string) {
 	t.Helper()
 	before, current, helpers := checkout(t, commit), root(t), "internal/etcdtest/*.go"
 	replace := map[string]string{} // "" hides a file
-	for _, pattern := range []string{"*_test.go", helpers} {
+	for _, pattern := range append([]string{"*_test.go", helpers}, patterns...) {
 		files, err := filepath.Glob(filepath.Join(current, pattern))
 		require.NoError(t, err)
 		for _, file := range files {
