@@ -1,0 +1,338 @@
+package compat
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// A version is the set of programs that were built with one version of locker.
+type version struct {
+	name                string
+	cli, runner, shares string
+}
+
+// clients returns the version's two implementations of `locker run`, by name.
+func (v version) clients() map[string]string {
+	return map[string]string{v.name + " CLI": v.cli, v.name + " library": v.runner}
+}
+
+// A deploy is a rolling deploy in progress, in which two versions use the same keys.
+type deploy struct{ earlier, current version }
+
+// testMixedRuns checks that the CLI and the library of commit share every kind of lock with the
+// current CLI and library, in both directions, and that both CLIs report the same state.
+func testMixedRuns(t *testing.T, commit string) {
+	folder, before := filepath.Join(root(t), "tests", "compat"), checkout(t, commit)
+	for _, program := range []string{"runner", "shares"} {
+		require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))
+	}
+	d := deploy{
+		version{"earlier", build(t, before, "./cmd/locker"), build(t, before, "./runner"), build(t, before, "./shares")},
+		version{"current", build(t, root(t), "./cmd/locker"), build(t, folder, "./runner"), build(t, folder, "./shares")},
+	}
+	parallel := func(name string, test func(t *testing.T)) {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(t)
+		})
+	}
+	for one, other := range map[version]version{d.earlier: d.current, d.current: d.earlier} {
+		for first, a := range one.clients() {
+			for second, b := range other.clients() {
+				pair := " of " + first + " and " + second
+				parallel("lock"+pair, func(t *testing.T) { d.testLock(t, a, b) })
+				parallel("semaphore"+pair, func(t *testing.T) { d.testSemaphore(t, a, b) })
+				parallel("read-write lock"+pair, func(t *testing.T) { d.testRWLock(t, a, b) })
+				parallel("job"+pair, func(t *testing.T) { d.testJob(t, a, b, other.cli) })
+			}
+			parallel("partitions next to "+first, func(t *testing.T) { d.testPartitions(t, a, other.shares) })
+			parallel("forced release of "+first, func(t *testing.T) { testForcedRelease(t, a, other.cli) })
+		}
+	}
+	parallel("detached lock", d.testDetached)
+}
+
+// The exit statuses of `locker run` that these tests expect, as outcome returns them.
+const (
+	succeeded = "exit status 0"
+	lost      = "exit status 74"
+	busy      = "exit status 75"
+)
+
+// testLock queues a and b alternately. They get the lock in FIFO order, with growing tokens.
+func (d deploy) testLock(t *testing.T, a, b string) {
+	l := newLock(t, 0)
+	l.acquire(t, a)
+	require.Equal(t, busy, l.try(t, b, ""))
+	for _, program := range []string{b, a, b} {
+		l.enqueue(t, program)
+	}
+	d.requireSame(t, "list -json "+l.name)
+	d.requireSame(t, "get "+l.name)
+	for i := range 3 {
+		l.finish(t, i)
+		require.Equal(t, i+1, l.holder(t))
+	}
+	l.finish(t, 3)
+	require.IsIncreasing(t, l.requireHistory(t, "+0 -0 +1 -1 +2 -2 +3 -3"))
+}
+
+// testSemaphore fills two slots with a and b. Each slot then passes to a waiter of the other one.
+func (d deploy) testSemaphore(t *testing.T, a, b string) {
+	l := newLock(t, 0)
+	l.acquire(t, a, "-n=2")
+	l.acquire(t, b, "-n=2")
+	require.Equal(t, busy, l.try(t, b, "-n=2"))
+	l.enqueue(t, b, "-n=2")
+	l.enqueue(t, a, "-n=2")
+	d.requireSame(t, "list -json "+l.name)
+	for i := range 2 {
+		l.finish(t, i)
+		require.Equal(t, i+2, l.holder(t))
+	}
+	l.finish(t, 2)
+	l.finish(t, 3)
+	l.requireHistory(t, "+0 +1 -0 +2 -1 +3 -2 -3")
+}
+
+// testRWLock checks that readers share the lock, and that a writer waits for the readers before it
+// and blocks the readers and writers after it.
+func (d deploy) testRWLock(t *testing.T, a, b string) {
+	l := newLock(t, 0)
+	l.acquire(t, b, "-s")
+	l.acquire(t, a, "-s")
+	l.finish(t, 0)
+	require.Equal(t, busy, l.try(t, b, "-x"))
+	l.enqueue(t, b, "-x")
+	require.Equal(t, busy, l.try(t, a, "-s"))
+	l.enqueue(t, a, "-x")
+	l.enqueue(t, b, "-s")
+	d.requireSame(t, "list -json "+l.name)
+	for i := 1; i < 4; i++ {
+		l.finish(t, i)
+		require.Equal(t, i+1, l.holder(t))
+	}
+	l.finish(t, 4)
+	l.requireHistory(t, "+0 +1 -0 -1 +2 -2 +3 -3 +4 -4")
+}
+
+// testJob has a and b take turns at a job. Each tick succeeds once, and both CLIs report the last
+// success no matter which version wrote the job's keys last. cli is the CLI of b's version.
+func (d deploy) testJob(t *testing.T, a, b, cli string) {
+	l := newLock(t, 0)
+	t.Cleanup(func() { l.etcd.Delete(l.etcd.Ctx(), l.name, clientv3.WithPrefix()) })
+	tick := func(day int) string { return fmt.Sprintf("2020-01-%02dT00:00:00Z", day) }
+	const ran, failed, skipped = "ran\n" + succeeded, "ran\nexit status 7", succeeded
+	job := func(program string, day, status int) string {
+		return outcome(t, program, fmt.Sprintf("run -value=day%d -once=%s %s -- sh -c 'echo ran; exit %d'", day, tick(day), l.name, status))
+	}
+	check := func(status string) {
+		t.Helper()
+		for _, cli := range []string{d.earlier.cli, d.current.cli} {
+			require.Equal(t, status, outcome(t, cli, "check -within 876000h "+l.name+" >&2"))
+		}
+	}
+	requireLast := func(day int, failing bool) {
+		t.Helper()
+		check(succeeded)
+		require.Contains(t, d.requireSame(t, "list -jobs -json "+l.name), `"tick":"`+tick(day)+`"`)
+		d.requireSame(t, "check -prometheus "+l.name+" | grep -v '^#'")
+		if !failing {
+			require.NotContains(t, outcome(t, d.current.cli, "list -jobs -json "+l.name), "failing_since")
+		}
+	}
+
+	// A failure leaves the tick due. The current version records it before there is a tick key.
+	require.Equal(t, failed, job(a, 1, 7))
+	check("exit status 2")
+	require.Equal(t, succeeded, outcome(t, d.earlier.cli, "list -jobs -json "+l.name))
+	require.Equal(t, ran, job(b, 1, 0))
+	require.Equal(t, skipped, job(a, 1, 0))
+	requireLast(1, false)
+
+	require.Equal(t, failed, job(b, 2, 7))
+	requireLast(1, true)
+	require.Equal(t, succeeded, outcome(t, d.earlier.cli, "list -json "+l.name), "the job's keys are not locks")
+	require.Equal(t, "exit status 1", outcome(t, d.earlier.cli, "get "+l.name))
+	require.Equal(t, ran, job(a, 2, 0))
+	require.Equal(t, skipped, job(b, 2, 0))
+	require.Equal(t, skipped, job(b, 1, 0))
+	requireLast(2, false)
+
+	// A client that starts during a run doesn't repeat it.
+	l.acquire(t, a, "-once="+tick(3))
+	require.Equal(t, busy, l.try(t, b, "-once="+tick(3)))
+	l.run(t, b, "-once="+tick(3))
+	l.finish(t, 0)
+	l.finish(t, 1)
+	history, err := os.ReadFile(l.store)
+	require.NoError(t, err)
+	require.Regexp(t, `^\+0 \d+\n-0\n$`, string(history))
+	requireLast(3, false)
+
+	// Deleting the tick key resets the job, even though its other keys remain.
+	require.Equal(t, succeeded, outcome(t, cli, "release -force "+l.name+"/.once >&2"))
+	check("exit status 2")
+	require.Equal(t, ran, job(a, 2, 0))
+	require.Equal(t, skipped, job(b, 2, 0))
+	requireLast(2, false)
+}
+
+// testPartitions checks that a semaphore's holder and a Share replica of the same name exclude each
+// other, because partitions are slots.
+func (d deploy) testPartitions(t *testing.T, program, shares string) {
+	l, f := newLock(t, 0), newFleet(t)
+	f.name = l.name
+	l.acquire(t, program, "-n=3")
+	f.start(shares, "replica", 3)
+	f.await(3, 0)
+	require.Len(t, l.keysOf(t, 0), 1)
+	require.Equal(t, busy, l.try(t, program, "-n=3"))
+	d.requireSame(t, "list -json "+l.name)
+	l.finish(t, 0)
+	f.await(3, 1)
+	f.stop("replica")
+	l.requireHistory(t, "+0 -0")
+}
+
+// testForcedRelease has cli force-release a lock that program holds. The holder's command is
+// terminated before the lock passes to the waiter.
+func testForcedRelease(t *testing.T, program, cli string) {
+	l := newLock(t, 0)
+	l.acquire(t, program, "-ttl=9s")
+	l.enqueue(t, program)
+	require.Equal(t, succeeded, outcome(t, cli, "release -force "+l.name+" >&2"))
+	require.Equal(t, 1, l.holder(t))
+	l.workers[0].input.Close() // if its command were still running, it would now log its end
+	require.EqualError(t, l.workers[0].Wait(), lost)
+	l.finish(t, 1)
+	l.requireHistory(t, "+0 +1 -1")
+}
+
+// testDetached checks that the earlier CLI treats a detached lock as an ordinary held lock.
+func (d deploy) testDetached(t *testing.T) {
+	ctx, l, cli := t.Context(), newLock(t, 0), d.earlier.cli
+	client, err := locker.New(machines, 10, 60, ctx)
+	require.NoError(t, err)
+	defer client.Close()
+	detach := func() locker.Holder {
+		_, err := client.TryLock(ctx, l.name, "detached").Detach(ctx, time.Hour)
+		require.NoError(t, err)
+		h, err := client.Holder(ctx, l.name)
+		require.NoError(t, err)
+		return h
+	}
+
+	h := detach()
+	require.Equal(t, busy, l.try(t, cli, ""))
+	l.enqueue(t, cli)
+	require.Equal(t, "detached\n"+succeeded, d.requireSame(t, "get "+l.name))
+	d.requireSame(t, "list -json "+l.name)
+	_, err = client.Extend(ctx, l.name, h.Token)
+	require.NoError(t, err)
+	require.NoError(t, client.Release(ctx, l.name, h.Token))
+	require.Equal(t, 0, l.holder(t))
+	l.finish(t, 0)
+
+	// The current CLI releases a detached lock to an earlier waiter.
+	detach()
+	l.enqueue(t, cli)
+	require.Equal(t, succeeded, outcome(t, d.current.cli, "release -force "+l.name+" >&2"))
+	require.Equal(t, 1, l.holder(t))
+	l.finish(t, 1)
+
+	// The earlier CLI overwrites the key and then waits for the lease to expire, as it does for any
+	// holder that sends no keepalives. The token is invalid from the overwrite on.
+	h = detach()
+	release := exec.CommandContext(ctx, cli, "release", "-endpoints", strings.Join(machines, ","), "-force", l.name)
+	require.NoError(t, release.Start())
+	etcdtest.EventuallyWithin(t, soon, "the key has been overwritten", func() bool { return l.keys(t)[0].ModRevision > h.Token })
+	_, err = client.Extend(ctx, l.name, h.Token)
+	require.ErrorIs(t, err, locker.ErrLost)
+	require.ErrorIs(t, client.Release(ctx, l.name, h.Token), locker.ErrLost)
+	require.Equal(t, busy, l.try(t, d.current.cli, ""))
+	_, err = l.etcd.Revoke(ctx, clientv3.LeaseID(h.Lease))
+	require.NoError(t, err)
+	require.NoError(t, release.Wait())
+	l.requireHistory(t, "+0 -0 +1 -1")
+}
+
+// requireSame requires that both CLIs succeed and print the same, apart from added JSON fields. It
+// returns the outcome.
+func (d deploy) requireSame(t *testing.T, args string) string {
+	t.Helper()
+	old := outcome(t, d.earlier.cli, args)
+	require.Contains(t, old, "\n"+succeeded, args)
+	require.Equal(t, old, sameFields(t, old, outcome(t, d.current.cli, args)), args)
+	return old
+}
+
+// run starts `program run` as a worker, and returns its number. The command holds the lock until
+// its standard input is closed, and logs its start, its token and its end in the lock's store.
+func (l *lock) run(t *testing.T, program string, flags ...string) int {
+	t.Helper()
+	const script = `echo "+$0 $LOCKER_TOKEN" >>"$1"; echo $0; read line; echo "-$0" >>"$1"`
+	number := strconv.Itoa(len(l.workers))
+	args := append([]string{"run", "-value=" + number}, flags...)
+	cmd := exec.Command(program, append(args, l.name, "--", "sh", "-c", script, number, l.store)...)
+	cmd.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+strings.Join(machines, ","))
+	return l.launch(t, cmd)
+}
+
+// acquire is like run, but waits until the worker holds the lock.
+func (l *lock) acquire(t *testing.T, program string, flags ...string) {
+	t.Helper()
+	require.Equal(t, l.run(t, program, flags...), l.holder(t))
+}
+
+// enqueue is like run, but waits until the worker has a key in etcd.
+func (l *lock) enqueue(t *testing.T, program string, flags ...string) {
+	t.Helper()
+	number := l.run(t, program, flags...)
+	etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool { return len(l.keysOf(t, number)) > 0 })
+}
+
+// try returns the outcome of `program run -try`.
+func (l *lock) try(t *testing.T, program, flags string) string {
+	t.Helper()
+	return outcome(t, program, "run -try "+flags+" "+l.name+" -- echo ran")
+}
+
+// finish lets a worker's command exit, and requires that the worker succeeds.
+func (l *lock) finish(t *testing.T, number int) {
+	t.Helper()
+	require.NoError(t, l.workers[number].input.Close())
+	require.NoError(t, l.workers[number].Wait())
+}
+
+// requireHistory requires that the workers' commands started (+) and ended (-) in the given order,
+// and that no key is left. It returns their fencing tokens.
+func (l *lock) requireHistory(t *testing.T, want string) (tokens []int64) {
+	t.Helper()
+	text, err := os.ReadFile(l.store)
+	require.NoError(t, err)
+	var events []string
+	for line := range strings.Lines(string(text)) {
+		var event string
+		var token int64
+		if n, _ := fmt.Sscan(line, &event, &token); n == 2 {
+			tokens = append(tokens, token)
+		}
+		events = append(events, event)
+	}
+	require.Equal(t, want, strings.Join(events, " "))
+	require.Empty(t, l.keys(t))
+	return tokens
+}
