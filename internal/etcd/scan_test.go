@@ -174,6 +174,43 @@ func TestScan_KeyIsReplaced(t *testing.T) {
 	}
 }
 
+// To see lease IDs on etcd 3.7, Scan lists a page sorted by value, which is not the order of its
+// keys.
+func TestScan_ValuesInAnotherOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, "3.7.3")
+		_, err := s.member.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{
+			keys.Put("a", "value", lease), keys.Put("b", "z", 0), keys.Put("c", "value", lease), keys.Put("d", "a", 0),
+		}})
+		require.NoError(t, err)
+		require.Equal(t, []string{"a", "c"}, s.scan("", ifLeased))
+	})
+}
+
+// Whichever request fails, Scan returns the error instead of an incomplete list.
+func TestScan_RequestFails(t *testing.T) {
+	for _, version := range versions {
+		synctest.Test(t, func(t *testing.T) {
+			s := newStore(t, version)
+			for i := range 201 { // two pages
+				s.put(fmt.Sprintf("%03d", i), lease)
+			}
+			for _, page := range []string{"\x00", "199\x00"} {
+				for _, listing := range []bool{true, false} {
+					s.before = func(txn *pb.TxnRequest) error {
+						if r := txn.Success[0].GetRequestRange(); string(r.Key) == page && r.KeysOnly == listing {
+							return rpctypes.ErrGRPCPermissionDenied
+						}
+						return nil
+					}
+					_, err := s.Scan(t.Context(), "", ifLeased)
+					require.ErrorIs(t, err, rpctypes.ErrPermissionDenied, "etcd %s, page %q, listing: %v", version, page, listing)
+				}
+			}
+		})
+	}
+}
+
 func TestReadKeys_LowMaxTxnOps(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newStore(t, "")

@@ -77,3 +77,28 @@ func TestRenew_IgnoresDeposedLeader(t *testing.T) {
 		require.EqualValues(t, 2, etcd.closed.Load(), "etcd 3.5 counts a canceled stream as a failure")
 	})
 }
+
+// "Lease not found" proves that the lease was already gone only if no earlier attempt may have
+// revoked it.
+func TestRevoke_Outcomes(t *testing.T) {
+	for what, test := range map[string]struct {
+		responses []error // nil revokes the lease
+		existed   bool
+	}{
+		"revoked":            {[]error{nil}, true},
+		"already gone":       {[]error{rpctypes.ErrGRPCLeaseNotFound}, false},
+		"a response is lost": {[]error{rpctypes.ErrGRPCTimeout, rpctypes.ErrGRPCLeaseNotFound}, true},
+		"gone after a retry": {[]error{rpctypes.ErrGRPCNoLeader, rpctypes.ErrGRPCLeaseNotFound}, false},
+	} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				conn, etcd := newConn(t), &fakeEtcd{}
+				etcd.revoke = func(context.Context) error { return test.responses[etcd.revokes.Load()-1] }
+				conn.Use(nil, etcd, nil)
+				existed, err := Revoke(within(time.Second), conn, 2)
+				require.NoError(t, err)
+				require.Equal(t, test.existed, existed)
+			})
+		})
+	}
+}

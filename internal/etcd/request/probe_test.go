@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 )
 
@@ -63,6 +64,23 @@ func TestVerify_FindsASecondClusterWithTheSameID(t *testing.T) {
 			require.ErrorIs(t, conn.Usable(), ErrTwoClusters)
 		})
 	}
+}
+
+// Most users may not read the key that makes a member catch up. The member has caught up by the
+// time it denies the read, so the second cluster is still detected.
+func TestVerify_SameIDWithoutPermissionToRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := newEndpoints(t)
+		e.start("a", e.openCluster())
+		e.start("b", e.openCluster())
+		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			if txn, ok := req.(*pb.TxnRequest); ok && len(txn.Success) > 0 {
+				return rpctypes.ErrGRPCPermissionDenied
+			}
+			return invoke(ctx, method, req, reply, cc, opts...)
+		}, ShareAuthToken)
+		require.ErrorIs(t, conn.start(), ErrTwoClusters)
+	})
 }
 
 // A miss proves nothing if the lease is new to the member, or no longer exists.
