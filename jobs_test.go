@@ -641,6 +641,24 @@ func TestSchedule_CanceledDuringTheRun(t *testing.T) {
 	})
 }
 
+// A run that succeeds while its replica is shutting down completes the tick, so that no other
+// replica repeats it.
+func TestSchedule_SucceedsAfterCancellation(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		ctx, cancel := context.WithCancel(t.Context())
+		c := server.NewClient()
+		var completed time.Time
+		require.ErrorIs(t, c.Schedule(ctx, "job", "v", every(time.Second), func(_ context.Context, tick time.Time, _ int64) error {
+			completed = tick
+			cancel()
+			return nil
+		}), context.Canceled)
+		ran, err := c.Once(t.Context(), "job", "v", completed, count(new(int)))
+		require.NoError(t, err)
+		require.False(t, ran)
+	})
+}
+
 // Trouble around the 01:00 tick may delay the run, but does not prevent it.
 func TestSchedule_Late(t *testing.T) {
 	const due = time.Hour
