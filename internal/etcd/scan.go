@@ -57,6 +57,7 @@ func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) 
 		}
 		kvs, fetchErr := s.fetch(p)
 		listing.Wait()
+		s.expectUnleased = !slices.ContainsFunc(kvs, hasLease)
 		for _, kv := range kvs {
 			if need(string(kv.Key)).wants(kv.Lease != 0) { // the key may have changed since it was listed
 				found = append(found, kv)
@@ -84,7 +85,11 @@ type scan struct {
 	need   func(key string) Need
 	first  Limit // shared by all requests if there is only one page
 	large  bool  // there is more than one page
+
+	expectUnleased bool // the previous page had no needed key with a lease
 }
+
+func hasLease(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 }
 
 func (s scan) limit() Limit {
 	if !s.large {
@@ -115,27 +120,35 @@ func (s scan) list(from, end []byte, size int64) (page, error) {
 //
 // Since etcd 3.7, a keys-only read omits lease IDs unless it is sorted by value, which only works
 // for a bounded range. A page that shows no leases may therefore have to be listed again, sorted by
-// value. If the candidate keys are adjacent, that transaction first checks whether they all have
-// leases, and if so returns their values instead, which saves a round trip.
+// value. That transaction first checks for one of two shortcuts, because nesting both would send it
+// through Raft. After a page without leases, it lists nothing if this page has none either.
+// Otherwise, if the candidate keys are adjacent and all have leases, it returns their values, which
+// saves a round trip.
 func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
-	showsLeases := slices.ContainsFunc(p.keys, func(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 })
-	ranges, guessed := s.ranges(p, !showsLeases)
+	ranges, guessed := s.ranges(p, !slices.ContainsFunc(p.keys, hasLease))
 	if guessed {
 		p.from, p.end = ranges[0].Key, ranges[len(ranges)-1].RangeEnd
 		t := reading(&pb.RangeRequest{Key: p.from, RangeEnd: p.end, KeysOnly: true, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_ASCEND})
-		if len(ranges) == 1 {
-			allLeased := &pb.Compare{Key: p.from, RangeEnd: p.end, Target: pb.Compare_LEASE, Result: pb.Compare_NOT_EQUAL, TargetUnion: &pb.Compare_Lease{}}
-			t = &pb.TxnRequest{Compare: []*pb.Compare{allLeased}, Success: reading(ranges[0]).Success, Failure: t.Success}
+		allLeases := func(result pb.Compare_CompareResult) []*pb.Compare { // compares each with 0
+			return []*pb.Compare{{Key: p.from, RangeEnd: p.end, Target: pb.Compare_LEASE, Result: result, TargetUnion: &pb.Compare_Lease{}}}
+		}
+		switch {
+		case s.expectUnleased:
+			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_EQUAL), Failure: t.Success}
+		case len(ranges) == 1:
+			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_NOT_EQUAL), Success: reading(ranges[0]).Success, Failure: t.Success}
 		}
 		r := s.client.CommitAlone(s.limit(), t)
 		if r.Err != nil {
 			return nil, r.Err
 		}
-		p.keys = r.Value.Responses[0].GetResponseRange().GetKvs()
-		if len(ranges) == 1 && r.Value.Succeeded {
-			return p.keys, nil
+		if len(r.Value.Responses) > 0 { // otherwise the listing was right: no key has a lease
+			p.keys = r.Value.Responses[0].GetResponseRange().GetKvs()
+			if len(ranges) == 1 && r.Value.Succeeded {
+				return p.keys, nil
+			}
+			slices.SortFunc(p.keys, func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
 		}
-		slices.SortFunc(p.keys, func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
 		ranges, _ = s.ranges(p, false)
 	}
 	return s.client.readRanges(s.limit, ranges)

@@ -37,6 +37,7 @@ type store struct {
 	mu     sync.Mutex
 	txns   int                        // guarded by mu, as are the fields below
 	most   int                        // keys in the largest range response
+	total  int                        // keys in all range responses
 	values map[string]bool            // the keys whose values were transferred
 	before func(*pb.TxnRequest) error // may reject a transaction, or change the data first
 }
@@ -79,6 +80,7 @@ func (s *store) record(ctx context.Context, req any, _ *grpc.UnaryServerInfo, ha
 	for _, op := range resp.GetResponses() {
 		s.most = max(s.most, len(op.GetResponseRange().GetKvs()))
 		for _, kv := range op.GetResponseRange().GetKvs() {
+			s.total++
 			if len(kv.Value) > 0 {
 				s.values[string(kv.Key)] = true
 			}
@@ -150,6 +152,32 @@ func TestScan_Requests(t *testing.T) {
 				require.Equal(t, test.txns, s.txns, "etcd %s, %d keys", version, n)
 			}
 			require.Equal(t, 16_000, s.most)
+		})
+	}
+}
+
+// Another application's keys have no leases. Apart from the first page, they are listed only once,
+// or a scan would transfer more than reading their values if those are small.
+func TestScan_ListsUnleasedKeysOnce(t *testing.T) {
+	need := func(key string) etcd.Need {
+		if strings.HasSuffix(key, "job") {
+			return etcd.Always
+		}
+		return etcd.IfLeased
+	}
+	for _, version := range versions {
+		synctest.Test(t, func(t *testing.T) {
+			const unleased, firstPage = 3000, 200
+			s := newStore(t, version)
+			for i := range unleased {
+				s.put(fmt.Sprintf("%05d", i), 0)
+			}
+			s.put("02500/job", 0)
+			require.Equal(t, []string{"02500/job"}, s.scan("", need))
+			require.Equal(t, unleased+firstPage+2, s.total, "etcd %s; the job is listed and fetched", version)
+
+			s.put("02600/lock", lease)
+			require.Equal(t, []string{"02500/job", "02600/lock"}, s.scan("", need))
 		})
 	}
 }
