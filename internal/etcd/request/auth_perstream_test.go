@@ -3,6 +3,7 @@ package request
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -68,6 +69,36 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute))
 		require.Less(t, network.Logins()-before, 6)
+	})
+}
+
+// etcd is down while a client without ShareAuthToken opens a stream. Hedges would wait for a
+// connection too, and all log in at the moment etcd is back.
+func TestLogin_OnceAfterAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := newEndpoints(t)
+		cluster := e.newCluster(1)
+		e.start("a", cluster)
+		var logins atomic.Int64
+		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			if _, ok := req.(*pb.AuthenticateRequest); ok {
+				logins.Add(1)
+			}
+			return invoke(ctx, method, req, reply, cc, opts...)
+		})
+		e.end("a")
+		synctest.Wait()
+		logins.Store(0)
+
+		var opening sync.WaitGroup
+		opening.Go(func() {
+			_, err := conn.Renewals.Open(t.Context(), t.Context(), "")
+			assert.NoError(t, err)
+		})
+		time.Sleep(time.Minute)
+		e.start("a", cluster)
+		opening.Wait()
+		require.EqualValues(t, 1, logins.Load())
 	})
 }
 
