@@ -120,7 +120,11 @@ func TestReal(t *testing.T) {
 	runAll := func(runs []func(), limit int) { syncutil.ForEach(runs, limit, func(run func()) { run() }) }
 	runAll(healthy, 3)
 	runAll(healthyCommands, 1)
-	runAll(append(slow, others...), 6)
+	failures := 6
+	if *full { // each cluster gets several times as many trials
+		failures = 2
+	}
+	runAll(append(slow, others...), failures)
 }
 
 // callTrials selects the calls for a situation, and a setup and a TTL for each.
