@@ -5,12 +5,14 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
@@ -297,11 +299,14 @@ func (l *lock) acquire(t *testing.T, program string, flags ...string) {
 	require.Equal(t, l.run(t, program, flags...), l.holder(t))
 }
 
-// enqueue is like run, but waits until the worker has a key in etcd.
+// enqueue is like run, but waits until the worker has a queue entry or the door. A reader key
+// doesn't count, because a reader puts one briefly before it finds that it must wait.
 func (l *lock) enqueue(t *testing.T, program string, flags ...string) {
 	t.Helper()
 	number := l.run(t, program, flags...)
-	etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool { return len(l.keysOf(t, number)) > 0 })
+	etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool {
+		return slices.ContainsFunc(l.keysOf(t, number), func(kv *mvccpb.KeyValue) bool { return !strings.Contains(string(kv.Key), "/.rw/reader/") })
+	})
 }
 
 // try returns the outcome of `program run -try`.
