@@ -230,7 +230,7 @@ func (m *Member) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if err := m.awaitLeader(ctx); err != nil {
+	if err := m.confirmRead(ctx); err != nil {
 		return nil, err
 	}
 	password, exists := c.users.passwords[r.Name]

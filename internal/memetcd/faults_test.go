@@ -116,8 +116,10 @@ func TestNoQuorum(t *testing.T) {
 		require.Equal(t, leader, c.Leader(), "there is no election without quorum")
 		time.AfterFunc(time.Minute, func() { second.Resume(0); c.ElectLeader() })
 		start := time.Now()
-		require.Nil(t, get(t, third, "a", false))
+		_, err := third.Range(t.Context(), &pb.RangeRequest{Key: []byte("a")})
+		require.ErrorContains(t, err, "leader changed")
 		require.Equal(t, time.Minute, time.Since(start))
+		require.Nil(t, get(t, third, "a", false))
 	})
 }
 

@@ -78,12 +78,12 @@ func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) erro
 	if isSerializable(r) {
 		return m.read(ctx, r, may)
 	}
-	if err := m.awaitLeader(ctx); err != nil {
-		return nil, err
-	}
-	sender := c.writer
+	await, sender := m.propose, c.writer
 	if readOnly {
-		sender = c.sender
+		await, sender = m.confirmRead, c.sender
+	}
+	if err := await(ctx); err != nil {
+		return nil, err
 	}
 	by, err := sender(ctx, false)
 	if err != nil {

@@ -36,6 +36,10 @@ type Member struct {
 	view     *store   // the member's local state while it is behind; nil otherwise
 	missed   []change // changes committed since view
 	streams  []*watchStream
+
+	eviction   *time.Timer                                 // calls evict; nil while the member has a working leader
+	lostLeader time.Time                                   // when eviction was set
+	needLeader map[context.Context]context.CancelCauseFunc // the streams that require a leader
 }
 
 // stale is the outdated state of a member that was paused during an election.
@@ -51,7 +55,7 @@ func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) 
 	const overhead = 512 << 10 // how many more bytes etcd accepts than it can commit
 	// Like etcd, close connections that ping more often than this.
 	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second}
-	server := grpc.NewServer(append(opts, grpc.MaxRecvMsgSize(maxRequestBytes+overhead), grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(pings))...)
+	server := grpc.NewServer(append(append(m.admission(), opts...), grpc.MaxRecvMsgSize(maxRequestBytes+overhead), grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(pings))...)
 	pb.RegisterKVServer(server, m)
 	pb.RegisterLeaseServer(server, m)
 	pb.RegisterWatchServer(server, m)
