@@ -42,8 +42,8 @@ type Stats struct {
 	RenewalDelay time.Duration // round-trip time of that keepalive
 
 	// Request counters.
-	Requests     int64 // requests sent to etcd: transactions, lease grants and keepalives
-	Hedges       int64 // the subset of Requests sent because an earlier attempt was still pending
+	Requests     int64 // requests sent to etcd: transactions, lease grants, keepalives and probes
+	Hedges       int64 // the subset of Requests that were resent because of a bad member or an election
 	Transactions int64 // transactions, each counted once however often it was sent
 	Operations   int64 // lock operations in those transactions
 
@@ -72,7 +72,7 @@ func (c Client) Stats() Stats {
 		LostLease: s.LostLease.Load(), LostKey: s.LostKey.Load(),
 		WaitTime: time.Duration(c.waitTime.Load()),
 		Sessions: s.Leases, LastRenewal: s.LastRenewal, RenewalDelay: s.RenewalDelay,
-		Requests: s.Requests, Hedges: s.Hedges, Transactions: s.Transactions, Operations: s.Operations,
+		Requests: s.Requests, Hedges: s.Resends, Transactions: s.Transactions, Operations: s.Operations,
 		Watches: s.Watches, StreamsMoved: s.StreamsMoved, EventsMissed: c.observer.missed(),
 	}
 }

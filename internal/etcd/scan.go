@@ -95,11 +95,7 @@ func (s scan) limit() Limit {
 	if !s.large {
 		return s.first
 	}
-	limit := s.client.Within(s.ctx)
-	// Large pages are much slower than usual requests, so the usual hedge delay would double the
-	// traffic.
-	limit.HedgeLate = true
-	return limit
+	return s.client.Within(s.ctx)
 }
 
 // list returns the first page of the keys in [from, end).

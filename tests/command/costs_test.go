@@ -23,7 +23,7 @@ func TestCosts_Proposals(t *testing.T) {
 		return index
 	}
 
-	// On a busy machine the client hedges slow requests, and a new cluster makes proposals of its
+	// On a busy machine the client may resend a request, and a new cluster makes proposals of its
 	// own. Both only add to the count, so one run within the limit is enough.
 	const limit, attempts = 4, 50
 	var counts []uint64

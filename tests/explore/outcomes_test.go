@@ -40,7 +40,7 @@ func (u *user) foundForeignKey(err error) bool {
 	return errors.As(err, &foreign) && slices.ContainsFunc(u.versions, func(v version) bool { return v.key == foreign.Key && v.owner == "" })
 }
 
-// isUnreachable reports whether the client has had a fault that hedging can't hide.
+// isUnreachable reports whether the client has had a fault that a resend can't hide.
 func (c *client) isUnreachable() bool { return c.impaired || c.delay >= slow }
 
 // isDelayed reports whether the client may have had to wait for one of its messages.

@@ -4,8 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
@@ -13,22 +16,22 @@ import (
 
 // retryLogin returns an interceptor for the login in clientv3.New. On its own, clientv3 sends that
 // login to a single member, waits even if the member is unresponsive, and returns only the
-// context's error. The interceptor retries and hedges the login, and reports why the last attempt
-// failed. It skips logins sent by a [request.Conn], which retries and hedges them itself.
+// context's error. The interceptor retries and resends the login, and reports why the last attempt
+// failed. It skips logins sent by a [request.Conn], which retries and resends them itself.
 func retryLogin(members int) grpc.UnaryClientInterceptor {
 	return func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-		out, isLogin := reply.(*pb.AuthenticateResponse)
+		login, isLogin := req.(*pb.AuthenticateRequest)
 		_, isBounded := ctx.Deadline() // by DialTimeout
 		if !isLogin || !isBounded || request.IsMarked(ctx) {
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}
-		resp, err := request.LogIn(ctx, members, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
-			// Concurrent attempts can't share opts, which refer to the caller's variables. Without
-			// clientv3's WaitForReady, gRPC also reports why it cannot connect.
-			resp := &pb.AuthenticateResponse{}
-			return resp, invoke(ctx, method, req, resp, cc)
-		})
+		// Concurrent attempts can't share clientv3's opts, which refer to the caller's variables.
+		// Without its WaitForReady, gRPC also reports why it cannot connect.
+		resp, err := request.LogIn(ctx, members, func(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
+			return invoke(ctx, method, req, reply, cc, opts...)
+		}, login)
 		if err == nil {
+			out := reply.(*pb.AuthenticateResponse)
 			out.Header, out.Token = resp.Header, resp.Token
 			return nil
 		}
@@ -42,4 +45,14 @@ func retryLogin(members int) grpc.UnaryClientInterceptor {
 		}
 		return cmp.Or(cause, err)
 	}
+}
+
+// explainLogin turns etcd's error for a user without a password into rpctypes.ErrAuthFailed. etcd
+// sends that error with the code Unknown, which would make it look transient.
+func explainLogin(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	err := invoke(ctx, method, req, reply, cc, opts...)
+	if err != nil && strings.Contains(err.Error(), "password was given for no password user") {
+		err = fmt.Errorf("%w: etcd user has no password", rpctypes.ErrAuthFailed)
+	}
+	return err
 }

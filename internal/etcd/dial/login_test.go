@@ -48,7 +48,7 @@ func TestRetryLogin(t *testing.T) {
 				}
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
-				err := retryLogin(3)(ctx, "Authenticate", nil, &pb.AuthenticateResponse{}, nil, twice)
+				err := retryLogin(3)(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, twice)
 				if c.want == "" {
 					require.NoError(t, err)
 					return
@@ -61,32 +61,34 @@ func TestRetryLogin(t *testing.T) {
 	}
 }
 
-// When many processes start together, every login is slow, and each hedge slows it down further. A
-// login that hangs must still be hedged in time.
-func TestRetryLogin_HedgesLate(t *testing.T) {
-	for _, c := range []struct {
-		timeout, first time.Duration // first is how long the first attempt takes
-		attempts       int
+// When many processes start together, every login is slow, and a duplicate would slow it down
+// further. A login that has reached a member which hangs must still be resent in time.
+func TestRetryLogin_ResendsOnEvidence(t *testing.T) {
+	for what, c := range map[string]struct {
+		login   time.Duration
+		hanging int64 // the member that hangs, or -1
+		checked int64 // passwords that the other members check
 	}{
-		{5 * time.Second, 3500 * time.Millisecond, 1},
-		{30 * time.Second, 20 * time.Second, 1},
-		{5 * time.Second, time.Hour, 3},
-		{2 * time.Second, time.Hour, 3},
+		"a slow login":                  {4900 * time.Millisecond, -1, 1},
+		"the login's member hangs":      {80 * time.Millisecond, 0, 1},
+		"another member hangs":          {80 * time.Millisecond, 1, 1},
+		"it hangs, and logins are slow": {3 * time.Second, 0, 2},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			var attempts atomic.Int64
-			invoke := func(ctx context.Context, _ string, _, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
-				took := 900 * time.Millisecond
-				if attempts.Add(1) == 1 {
-					took = c.first
+			var requests, checked atomic.Int64
+			invoke := func(ctx context.Context, _ string, req, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
+				if member := (requests.Add(1) - 1) % 3; member == c.hanging {
+					<-ctx.Done()
+				} else if _, ok := req.(*pb.AuthenticateRequest); ok {
+					checked.Add(1)
+					syncutil.Sleep(ctx, c.login)
 				}
-				syncutil.Sleep(ctx, took)
 				return ctx.Err()
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), c.timeout)
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
-			require.NoError(t, retryLogin(3)(ctx, "Authenticate", nil, &pb.AuthenticateResponse{}, nil, invoke), "%+v", c)
-			require.EqualValues(t, c.attempts, attempts.Load(), "%+v", c)
+			require.NoError(t, retryLogin(3)(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, invoke), what)
+			require.LessOrEqual(t, checked.Load(), c.checked, what)
 		})
 	}
 }
@@ -96,7 +98,7 @@ func TestIntercept_UserWithoutPassword(t *testing.T) {
 	reject := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		return status.Error(codes.Unknown, "auth: authentication failed, password was given for no password user")
 	}
-	err := newDialer().intercept(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil, reject)
+	err := explainLogin(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil, reject)
 	require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
 	require.False(t, request.Classify(err).Transient)
 }

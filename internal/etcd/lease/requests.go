@@ -18,7 +18,6 @@ const tagMask = 1<<24 - 1
 // are tag, and ttl is rounded up to seconds. If the outcome is unknown, Grant returns the ID along
 // with the error; if etcd certainly granted nothing, the ID is 0.
 func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint32) (id int64, err error) {
-	limit.HedgeLate = true
 	for {
 		req := &pb.LeaseGrantRequest{ID: newID()&^tagMask | int64(tag), TTL: int64((ttl + time.Second - 1) / time.Second)}
 		r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
@@ -41,7 +40,6 @@ func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint3
 // from the start of the call. It returns rpctypes.ErrLeaseNotFound if the lease has expired or was
 // revoked.
 func Renew(limit request.Limit, conn *request.Conn, id int64) (time.Duration, error) {
-	limit.HedgeLate = true // etcd 3.5 counts a canceled keepalive as a failed RPC
 	r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseKeepAliveResponse, error) {
 		resp, err := keepAlive(ctx, conn, &pb.LeaseKeepAliveRequest{ID: id})
 		if err == nil {
@@ -65,7 +63,7 @@ func keepAlive(ctx context.Context, conn *request.Conn, req *pb.LeaseKeepAliveRe
 	if conn.Etcd.Username != "" {
 		return conn.KeepAliveOnce(ctx, req)
 	}
-	st, err := conn.Renewals.Open(ctx, ctx, "")
+	st, err := conn.Renewals.Open(ctx, ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +79,6 @@ func keepAlive(ctx context.Context, conn *request.Conn, req *pb.LeaseKeepAliveRe
 // Revoke deletes a lease and all its keys. It is not an error if the lease doesn't exist: existed
 // is then false, unless another attempt of the same call may have revoked it.
 func Revoke(limit request.Limit, conn *request.Conn, id int64) (existed bool, err error) {
-	limit.HedgeLate = true
 	r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseRevokeResponse, error) {
 		resp, err := conn.Lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id})
 		return resp, rpctypes.Error(err)

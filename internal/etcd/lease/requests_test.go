@@ -40,7 +40,8 @@ func TestGrant_Outcomes(t *testing.T) {
 	}
 }
 
-// Grants are hedged late, so a member that knows it is partitioned must be made to reject them.
+// A client's first request is overdue only late, so a member that knows it is partitioned must be
+// made to reject it.
 func TestGrant_PartitionedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)

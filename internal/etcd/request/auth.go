@@ -1,6 +1,7 @@
 package request
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -59,12 +60,20 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 		return t.share(ctx, out, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
 			ctx = unmark(ctx) // the interceptor may be installed twice
 			resp := &pb.AuthenticateResponse{}
+			on := t.conn.router.acquire()
+			defer t.conn.router.release(on)
 			// Omit opts, which may point to the variables of a caller that has since returned.
-			return resp, invoke(ctx, method, req, resp, cc)
+			return resp, invoke(ctx, method, req, resp, cmp.Or(on.cc, cc))
 		})
 	}
 	used := t.used.Load()
 	err := invoke(ctx, method, req, reply, cc, opts...)
+	if ctx.Value(probeKey{}) != nil {
+		if AuthTokenRejected(rpctypes.Error(err)) {
+			return nil // clientv3 3.5 would discard its auth token, which may be newer than the probe's
+		}
+		return err
+	}
 	if ctx.Value(denialKey{}) != nil && errors.Is(rpctypes.Error(err), rpctypes.ErrPermissionDenied) {
 		return err
 	}
@@ -131,6 +140,12 @@ func (t *authTokens) rejected(used *authToken) {
 	}
 }
 
+// loggingIn reports whether requests may be waiting for a login.
+func (t *authTokens) loggingIn() bool {
+	// The first request may have found a login needed before ShareAuthToken revealed itself.
+	return t.shared.inFlight() || t.conn.LogsInPerStream() && t.perStream.isNeeded()
+}
+
 // loggedInSince reports whether the client has obtained an auth token since start.
 func (t *authTokens) loggedInSince(start time.Time) bool {
 	login := t.shared.known()
@@ -164,6 +179,9 @@ func unmark(ctx context.Context) context.Context {
 // IsMarked reports whether ctx belongs to a request from this package, which other interceptors
 // therefore needn't retry.
 func IsMarked(ctx context.Context) bool { return ctx.Value(authTokensKey{}) != nil }
+
+// probeKey marks the context of a probe, which never triggers a login.
+type probeKey struct{}
 
 type denialKey struct{}
 

@@ -3,6 +3,7 @@ package request
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -11,8 +12,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 func TestShareAuthToken_OneRequestForAll(t *testing.T) {
@@ -36,71 +35,47 @@ func TestShareAuthToken_OneRequestForAll(t *testing.T) {
 	})
 }
 
-// The login goes to an unresponsive member. The hedge is a pair, of which one reaches that member
-// again and the other gets a response.
-func TestShareAuthToken_UnresponsiveMember(t *testing.T) {
+// A slow login is not repeated while all members respond, because a duplicate would only add to
+// their load.
+func TestShareAuthToken_SlowLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newLoginServer(t)
-		s.conn.Members = func() int { return 3 }
-		s.ignoreFirst = 2
-		began := time.Now()
-		_, err := s.logIn(t.Context())
+		s.ignoreFirst = 1
+		ctx, cancel := context.WithTimeout(t.Context(), loginRound-1)
+		defer cancel()
+		_, err := s.logIn(ctx)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.EqualValues(t, 1, s.requests.Load())
+		_, err = s.logIn(t.Context())
 		require.NoError(t, err)
-		require.Equal(t, loginInterval+time.Second, time.Since(began))
+		require.EqualValues(t, 2, s.requests.Load())
 	})
 }
 
-// While logins get no response, the client sends them at growing intervals, but at least once a
-// minute. It hedges early enough to save a lease with a short TTL.
-func TestShareAuthToken_Backoff(t *testing.T) {
-	for ttl, want := range map[time.Duration][]float64{
-		5 * time.Second:  {0, 1.25, 1.25, 3.75, 3.75, 8.75, 28.75, 88.75, 148.75},
-		15 * time.Second: {0, 3, 3, 15, 63, 123, 183, 243, 243, 300, 303, 303},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			s := newLoginServer(t)
-			s.conn.TTL, s.conn.Members, s.ignoreFirst = ttl, func() int { return 3 }, 1000
-			defer s.conn.Close()
-			go s.logIn(t.Context())
-			began := time.Now()
-			for i, seconds := range want {
-				if i+1 < len(want) && want[i+1] == seconds {
-					continue
+// The auth token expires, and one member hangs. Whichever member the login reaches, a lease with the
+// default TTL survives, and the other members check the password at most twice.
+func TestLogin_UnresponsiveMember(t *testing.T) {
+	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
+		for shift := range 3 {
+			synctest.Test(t, func(t *testing.T) {
+				cluster, network := newSecuredNetwork(t, 3)
+				var logins atomic.Int64
+				conn := newUserConn(t, network, append(interceptors, countSuccesses[*pb.AuthenticateRequest](&logins))...)
+				conn.TTL = 5 * time.Second
+				require.NoError(t, conn.start())
+				for range shift {
+					require.NoError(t, conn.read(time.Second))
 				}
-				at := began.Add(time.Duration(seconds * float64(time.Second)))
-				time.Sleep(time.Until(at))
-				synctest.Wait()
-				require.EqualValues(t, i+1, s.requests.Load(), "TTL %v, after %v s", ttl, seconds)
-			}
-		})
-	}
-}
-
-// After a restart, logins are slow because every client sends one, so early hedges would overload
-// etcd. Other errors are no sign of a restart, and a lease may depend on the early hedge.
-func TestShareAuthToken_NoEarlyHedgeAfterARestart(t *testing.T) {
-	broken := status.Error(codes.Unavailable, "error reading from server: EOF")
-	for _, c := range []struct {
-		err        error
-		ago, hedge time.Duration
-	}{
-		{broken, time.Second, loginInterval},
-		{rpctypes.ErrGRPCStopped, time.Second, loginInterval},
-		{broken, restartWindow, 1250 * ms},
-		{rpctypes.ErrGRPCNoLeader, time.Second, 1250 * ms},
-		{rpctypes.ErrInvalidAuthToken, time.Second, 1250 * ms},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			s := newLoginServer(t)
-			s.conn.TTL, s.conn.Members, s.ignoreFirst = 5*time.Second, func() int { return 3 }, 1
-			defer s.conn.Close()
-			s.conn.Failed(c.err)
-			time.Sleep(c.ago)
-			began := time.Now()
-			_, err := s.logIn(t.Context())
-			require.NoError(t, err)
-			require.Equal(t, c.hedge+time.Second, time.Since(began), "%v after %v", c.ago, c.err)
-		})
+				time.Sleep(authTokenGrace)
+				cluster.ExpireTokens()
+				logins.Store(0)
+				network.Pause(2)
+				defer network.Resume(2, 0)
+				require.NoError(t, conn.read(conn.TTL/4), "%s, %d", what, shift)
+				time.Sleep(time.Second)
+				require.LessOrEqual(t, int(logins.Load()), 2-len(interceptors), "%s, %d", what, shift)
+			})
+		}
 	}
 }
 
@@ -124,24 +99,6 @@ func TestShareAuthToken_SlowWrites(t *testing.T) {
 		require.NoError(t, conn.read(time.Minute))
 		time.Sleep(2 * time.Minute)
 		require.Equal(t, 1, network.Logins()-before)
-	})
-}
-
-// With a single member, a login is not hedged before loginTimeout, because a duplicate would only
-// add to the member's load.
-func TestShareAuthToken_OneSlowMember(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		s := newLoginServer(t)
-		s.conn.Members = func() int { return 1 }
-		s.ignoreFirst = 1
-		ctx, cancel := context.WithTimeout(t.Context(), loginTimeout-1)
-		defer cancel()
-		_, err := s.logIn(ctx)
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.EqualValues(t, 1, s.requests.Load())
-		_, err = s.logIn(t.Context())
-		require.NoError(t, err)
-		require.EqualValues(t, 2, s.requests.Load())
 	})
 }
 
@@ -174,5 +131,21 @@ func TestShareAuthToken_AuthenticationIsTurnedOn(t *testing.T) {
 		s.err = nil
 		_, err := s.logIn(t.Context())
 		require.NoError(t, err)
+	})
+}
+
+// A lagging member rejects the auth token of the very first request, before the Conn knows that it
+// has ShareAuthToken. Later requests must not be taken for ones that are waiting for a login.
+func TestShareAuthToken_FirstRequestIsRejected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network, ShareAuthToken)
+		cluster.ExpireTokens()
+		require.NoError(t, conn.start())
+		network.Pause(2)
+		defer network.Resume(2, 0)
+		for range 3 {
+			require.NoError(t, conn.read(time.Second))
+		}
 	})
 }

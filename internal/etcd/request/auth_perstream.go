@@ -109,7 +109,7 @@ func (s *streamLogins) await(ctx context.Context, c *Conn) error {
 	}
 	until, cancel := syncutil.Until(ctx, needed, func() error { return nil })
 	defer cancel()
-	_, err := c.Renewals.get(until, "")
+	_, err := c.Renewals.get(until)
 	if syncutil.Closed(needed) {
 		c.recheck() // a member of another cluster rejects every auth token
 		return nil
@@ -134,6 +134,12 @@ func (s *streamLogins) loggedIn() {
 		close(s.needed)
 		s.needed = nil
 	}
+}
+
+func (s *streamLogins) isNeeded() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.needed != nil
 }
 
 // loggedInSince reports whether clientv3 has logged in since start.

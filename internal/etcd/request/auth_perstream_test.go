@@ -58,7 +58,7 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 }
 
 // etcd rejects the auth token of a client without ShareAuthToken, and is so busy that a login takes
-// five seconds. The request's hedges must not each cause a login.
+// five seconds. The request must not cause more than one.
 func TestLogin_SlowAfterARejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -68,11 +68,11 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 		before := network.Logins()
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute))
-		require.Less(t, network.Logins()-before, 6)
+		require.Equal(t, 1, network.Logins()-before)
 	})
 }
 
-// etcd is down while a client without ShareAuthToken opens a stream. Hedges would wait for a
+// etcd is down while a client without ShareAuthToken opens a stream. Duplicates would wait for a
 // connection too, and all log in at the moment etcd is back.
 func TestLogin_OnceAfterAnOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -92,7 +92,7 @@ func TestLogin_OnceAfterAnOutage(t *testing.T) {
 
 		var opening sync.WaitGroup
 		opening.Go(func() {
-			_, err := conn.Renewals.Open(t.Context(), t.Context(), "")
+			_, err := conn.Renewals.Open(t.Context(), t.Context())
 			assert.NoError(t, err)
 		})
 		time.Sleep(time.Minute)
@@ -122,7 +122,7 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 	})
 }
 
-// Time that requests spend waiting for a login must not postpone later hedges.
+// Time that requests spend waiting for a login must not count as latency.
 func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		t.Run(what, func(t *testing.T) {
@@ -138,8 +138,40 @@ func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 					all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
 				}
 				all.Wait()
-				require.Equal(t, minDelay, conn.Delay())
+				require.Equal(t, minOverdue, conn.Delay())
 			})
 		})
 	}
+}
+
+// Other requests on the same etcd client shift the round-robin so that each login reaches the
+// member that hangs, unless it directly follows another.
+func TestLogin_AvoidsABadMemberOnASharedClient(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		var last atomic.Int64 // when the last login was sent; 0 while all is well
+		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			if _, ok := req.(*pb.AuthenticateRequest); ok && last.Load() != 0 {
+				if now := time.Now().UnixNano(); last.Swap(now) != now {
+					_, err := never[int](ctx)
+					return err
+				}
+				for ctx.Err() == nil { // the second of two reaches a good member
+					attempt, cancel := context.WithTimeout(ctx, 100*ms)
+					err := invoke(attempt, method, req, reply, cc, opts...)
+					if cancel(); err == nil {
+						return nil
+					}
+				}
+			}
+			return invoke(ctx, method, req, reply, cc, opts...)
+		})
+		require.NoError(t, conn.start())
+		time.Sleep(authTokenGrace)
+		cluster.ExpireTokens()
+		last.Store(1)
+		network.Pause(2)
+		defer network.Resume(2, 0)
+		require.NoError(t, conn.read(2*time.Second))
+	})
 }

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
@@ -26,16 +25,19 @@ const (
 	// suspects its auth token.
 	suspectAfter = 2 * time.Second
 
-	// comparisonTime is how long isDead waits for each response. That is enough for hedges to reach
-	// every member.
-	comparisonTime = 2 * time.Second
+	// checkTimeout is how long isDead waits for each response. That is enough to get around a bad
+	// member.
+	checkTimeout = 2 * time.Second
 
 	// maxCheckDelay is the longest period over which a cluster's clients spread their checks.
 	maxCheckDelay = 15 * time.Second
+
+	// replaceTimeout limits the login that replaces a dead auth token.
+	replaceTimeout = time.Minute
 )
 
 // suspect starts a background check of the auth token if etcd hasn't responded for [suspectAfter].
-// It is called whenever a request is hedged, and by [Conn.Settle].
+// It is called while a request is overdue, and by [Conn.Settle].
 func (t *authTokens) suspect() {
 	if t.conn.Etcd.Username != "" && t.conn.SinceResponse() >= suspectAfter && t.checking.CompareAndSwap(false, true) {
 		t.conn.tasks.Go(t.check)
@@ -48,7 +50,7 @@ func (t *authTokens) check() {
 	defer t.checking.Store(false)
 	ttl := cmp.Or(t.conn.TTL, maxCheckDelay)
 	syncutil.Sleep(t.conn.life, rand.N(min(ttl, maxCheckDelay)))
-	if t.isDead() {
+	if !t.loggingIn() && t.isDead() { // requests that wait for a login say nothing about the auth token
 		t.replace()
 		syncutil.Sleep(t.conn.life, ttl)
 	}
@@ -61,14 +63,16 @@ func (t *authTokens) check() {
 func (t *authTokens) isDead() bool {
 	withAuthToken := func(ctx context.Context) (any, error) { return t.conn.KV.Txn(ctx, &pb.TxnRequest{}) }
 	withoutAuthToken := func(ctx context.Context) (any, error) {
-		return nil, anonymousLogin(ctx, t.conn.Etcd.ActiveConnection())
+		on := t.conn.router.acquire()
+		defer t.conn.router.release(on)
+		return nil, anonymousLogin(ctx, on.auth)
 	}
 	return !t.responds(withAuthToken) && t.responds(withoutAuthToken) && !t.responds(withAuthToken)
 }
 
-// responds reports whether a request gets a response, even a rejection, within [comparisonTime].
+// responds reports whether a request gets a response, even a rejection, within [checkTimeout].
 func (t *authTokens) responds(send func(context.Context) (any, error)) bool {
-	r := do(Limit{Ctx: t.conn.life, Deadline: time.Now().Add(comparisonTime)}, t.conn, send)
+	r := do(Limit{Ctx: t.conn.life, Deadline: time.Now().Add(checkTimeout)}, t.conn, send)
 	return !errors.Is(r.Err, ErrNoAnswer)
 }
 
@@ -76,9 +80,9 @@ func (t *authTokens) responds(send func(context.Context) (any, error)) bool {
 // for all requests, including those that the program sends on the same etcd client.
 func (t *authTokens) replace() {
 	t.shared.forget(t.shared.known())
-	ctx, cancel := context.WithTimeout(t.conn.life, loginTimeout)
+	ctx, cancel := context.WithTimeout(t.conn.life, replaceTimeout)
 	defer cancel()
-	s, err := t.conn.Watches.openAnother(ctx, ctx, "", 1)
+	s, err := t.conn.Watches.openNow(ctx, ctx)
 	if err != nil {
 		t.conn.Failed(err)
 		return
@@ -88,8 +92,8 @@ func (t *authTokens) replace() {
 
 // anonymousLogin sends a login without a user name, which etcd rejects after a quorum read, without
 // checking a password.
-func anonymousLogin(ctx context.Context, member *grpc.ClientConn) error {
+func anonymousLogin(ctx context.Context, auth pb.AuthClient) error {
 	ctx = unmark(ctx) // ShareAuthToken must not share the response
-	_, err := pb.NewAuthClient(member).Authenticate(ctx, &pb.AuthenticateRequest{})
+	_, err := auth.Authenticate(ctx, &pb.AuthenticateRequest{})
 	return err
 }

@@ -58,7 +58,7 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 }
 
 // A client without ShareAuthToken also replaces a dead auth token promptly if there is only one
-// member, although its logins are then hedged only after loginTimeout.
+// member.
 func TestDeadAuthToken_SingleMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)

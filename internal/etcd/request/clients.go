@@ -16,7 +16,8 @@ import (
 var NoRecvLimit = grpc.MaxCallRecvMsgSize(math.MaxInt32)
 
 // A kvClient checks each transaction's response against the cluster's identity and history, and
-// converts gRPC errors with [Error].
+// converts gRPC errors with [Error]. Like the other clients in this file, it uses the current route,
+// and implements only the methods that locker needs.
 type kvClient struct {
 	pb.KVClient
 	conn *Conn
@@ -45,8 +46,15 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 		throughRaft = throughRaft || op.GetRequestRange() == nil
 		needsQuorum = needsQuorum || !op.GetRequestRange().GetSerializable()
 	}
+	if k.conn.readable.Load() == nil {
+		if key := keyReadBy(t); key != nil {
+			k.conn.readable.Store(new(key))
+		}
+	}
 	sent := k.conn.Now()
-	resp, err := call(ctx, k.conn, k.KVClient.Txn, t, append(opts, NoRecvLimit, attempted)...)
+	on := k.conn.router.acquire()
+	defer k.conn.router.release(on)
+	resp, err := call(ctx, k.conn, on.kv.Txn, t, append(opts, NoRecvLimit, attempted)...)
 	if err = cmp.Or(unknown, err); err != nil {
 		return nil, Error(err)
 	}
@@ -67,6 +75,19 @@ func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOp
 	return resp, nil
 }
 
+// keyReadBy returns a key that a transaction needs permission to read, or nil.
+func keyReadBy(t *pb.TxnRequest) []byte {
+	switch {
+	case len(t.GetCompare()) > 0:
+		return t.Compare[0].Key
+	case len(t.GetSuccess()) == 0:
+		return nil
+	case t.Success[0].GetRequestTxn() != nil:
+		return keyReadBy(t.Success[0].GetRequestTxn())
+	}
+	return t.Success[0].GetRequestRange().GetKey()
+}
+
 // A leaseClient sends its unary requests through [call].
 type leaseClient struct {
 	pb.LeaseClient
@@ -74,15 +95,21 @@ type leaseClient struct {
 }
 
 func (l leaseClient) LeaseGrant(ctx context.Context, r *pb.LeaseGrantRequest, opts ...grpc.CallOption) (*pb.LeaseGrantResponse, error) {
-	return call(ctx, l.conn, l.LeaseClient.LeaseGrant, r, opts...)
+	on := l.conn.router.acquire()
+	defer l.conn.router.release(on)
+	return call(ctx, l.conn, on.lease.LeaseGrant, r, opts...)
 }
 
 func (l leaseClient) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest, opts ...grpc.CallOption) (*pb.LeaseRevokeResponse, error) {
-	return call(ctx, l.conn, l.LeaseClient.LeaseRevoke, r, opts...)
+	on := l.conn.router.acquire()
+	defer l.conn.router.release(on)
+	return call(ctx, l.conn, on.lease.LeaseRevoke, r, opts...)
 }
 
 func (l leaseClient) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest, opts ...grpc.CallOption) (*pb.LeaseTimeToLiveResponse, error) {
-	return call(ctx, l.conn, l.LeaseClient.LeaseTimeToLive, r, opts...)
+	on := l.conn.router.acquire()
+	defer l.conn.router.release(on)
+	return call(ctx, l.conn, on.lease.LeaseTimeToLive, r, opts...)
 }
 
 // An authClient sends UserList through [call].
@@ -92,7 +119,9 @@ type authClient struct {
 }
 
 func (a authClient) UserList(ctx context.Context, r *pb.AuthUserListRequest, opts ...grpc.CallOption) (*pb.AuthUserListResponse, error) {
-	return call(ctx, a.conn, a.AuthClient.UserList, r, opts...)
+	on := a.conn.router.acquire()
+	defer a.conn.router.release(on)
+	return call(ctx, a.conn, on.auth.UserList, r, opts...)
 }
 
 // KeepAliveOnce sends a single keepalive, without retries. It uses a unary call, which on the wire
@@ -102,9 +131,11 @@ func (c *Conn) KeepAliveOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (
 	if err := c.authTokens.perStream.await(ctx, c); err != nil {
 		return nil, err
 	}
+	on := c.router.acquire()
+	defer c.router.release(on)
 	invoke := func(ctx context.Context, r *pb.LeaseKeepAliveRequest, opts ...grpc.CallOption) (*pb.LeaseKeepAliveResponse, error) {
 		resp := &pb.LeaseKeepAliveResponse{}
-		return resp, c.Etcd.ActiveConnection().Invoke(ctx, "/etcdserverpb.Lease/LeaseKeepAlive", r, resp, opts...)
+		return resp, on.cc.Invoke(ctx, "/etcdserverpb.Lease/LeaseKeepAlive", r, resp, opts...)
 	}
 	return call(c.authTokens.mark(clientv3.WithRequireLeader(ctx)), c, invoke, r)
 }

@@ -45,7 +45,7 @@ func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
 			defer cli.Close()
 
 			c := NewConn(cli)
-			c.latency = time.Minute // prevents hedged requests
+			c.fastest = time.Minute // no request is overdue
 			r := Do(within(10*time.Second), c, func(ctx context.Context) (*pb.TxnResponse, error) { return c.KV.Txn(ctx, &pb.TxnRequest{}) })
 			require.NoError(t, r.Err)
 			require.Equal(t, pending, r.Pending)

@@ -92,7 +92,7 @@ func (c *Conn) Settle() {
 	if lost != nil {
 		c.OnDataLost(lost)
 	}
-	c.Redial()             // the probes may need a login
+	c.redial()             // the probes may need a login
 	c.authTokens.suspect() // a restored cluster ignores requests with an earlier auth token
 	c.recheck()
 }

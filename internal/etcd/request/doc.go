@@ -1,9 +1,11 @@
 // Package request sends requests to etcd so that one slow or unresponsive member delays them only
-// briefly.
+// briefly, and a slow cluster gets no extra load.
 //
-// If a request gets no response within four times the usual latency, [Do] hedges it: it sends a
-// duplicate to the next member, leaves the first attempt running, and uses whichever response
-// arrives first. After a transient error, Do backs off and retries.
+// After a transient error, [Do] backs off and retries. If a request is merely overdue, Do doesn't
+// repeat it, because a timer can't tell a slow cluster from a hung member. The client instead sends
+// each member a cheap read, called a probe, and compares the response times. If one member is bad,
+// the client pins its route to another and resends the request there. It also resends after an
+// election. The first attempt keeps running, and whichever response arrives first is used.
 //
 // etcd may therefore receive a request more than once, and every caller must recognize the effect
 // of its own earlier attempts. [Result] reports when there may be such an effect.
@@ -13,25 +15,30 @@
 // Start with conn.go, where [Conn] combines the components below, and with clients.go, which wraps
 // the gRPC clients so that every request passes through them.
 //
-// Retries and hedging:
+// Retrying and resending:
 //
 //   - retry.go: [Do]
-//   - limit.go: [Limit], the deadline and hedging policy of one call
+//   - limit.go: [Limit], the deadline of one call
 //   - errors.go: which errors are transient, and which leave the outcome unknown
+//   - watchdog.go: [Watchdog], the rule for resending
+//   - compare.go: probing the members to find out why a request is overdue
+//   - route.go: pinning the route to one member, and returning to all of them
 //   - latency.go: how quickly and how recently etcd has responded
+//   - timing.go: the durations that these files use
 //   - pause.go: detecting process pauses, which extend deadlines
-//   - stream.go: opening a stream while avoiding an unresponsive member
+//   - stream.go: opening a stream on the current route
 //
 // Deciding whether a response can be trusted:
 //
 //   - history.go: the Raft term and revision, which reveal a deposed etcd leader or a rollback
 //   - cluster.go: the cluster ID, which reveals a second cluster
-//   - probe.go: asking each endpoint which cluster it belongs to
+//   - verify.go: asking each endpoint which cluster it belongs to
 //
 // Authentication:
 //
 //   - auth.go: [ShareAuthToken], which lets all requests share one auth token
 //   - auth_login.go: sending one login at a time
+//   - auth_first.go: the login in clientv3.New
 //   - auth_perstream.go: the fallback for an etcd client without ShareAuthToken
 //   - auth_restore.go: replacing an auth token that a restored cluster ignores
 //

@@ -125,7 +125,7 @@ func TestConn_ReportsALowerRevisionOfAQuorum(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			conn := newManualConn(t)
-			conn.latency = time.Minute // prevents hedged requests
+			conn.fastest = time.Minute // no request is overdue
 			request := func() { c.request(conn) }
 			conn.send(conn.grant)(100)
 			conn.send(request)(100)

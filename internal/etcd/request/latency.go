@@ -1,33 +1,27 @@
 package request
 
 import (
-	"errors"
 	"sync"
 	"time"
-
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
-// Bounds on the delay before a hedge.
-const (
-	minDelay = 25 * time.Millisecond
-	maxDelay = time.Minute
-
-	minLateDelay = 250 * time.Millisecond // see Limit.HedgeLate
-)
-
-// A responseTracker records how quickly and how recently etcd has responded. Hedging delays and
-// liveness checks are based on it.
+// A responseTracker records how quickly and how recently etcd has responded.
 type responseTracker struct {
 	mu           sync.Mutex    // guards the fields below
 	latency      time.Duration // moving average
 	fastest      time.Duration // lowest recent latency, which approximates the network round trip
 	lastResponse time.Time     // zero until the first response
+	lastProbe    time.Time     // when a probe last got a response
 	lastErr      error         // most recent transient error since lastResponse
 
-	lastDisconnect time.Time // zero until a connection breaks
+	// spread is how long after the first member the last one responded to [Conn.Verify]. That member
+	// is either farther away, or was busy at the time. farthest is the part of spread that the
+	// latency of recent requests confirms.
+	spread, farthest time.Duration
+	measured         bool // both are valid
+
+	tolerated   time.Duration // see tolerate
+	toleratedAt time.Time
 }
 
 // Responded records that etcd has just responded.
@@ -37,42 +31,35 @@ func (r *responseTracker) Responded() {
 	r.lastResponse, r.lastErr = time.Now(), nil
 }
 
+// probed records that a member has just responded to a probe. That doesn't show that the client's
+// own requests are making progress, but it does show that etcd is up.
+func (r *responseTracker) probed() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.lastProbe = time.Now()
+}
+
+func (r *responseTracker) sinceProbed() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Since(r.lastProbe)
+}
+
 // Failed records a transient error for [Conn.LastErr].
 func (r *responseTracker) Failed(err error) {
-	r.NoteDisconnect(err)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.lastErr = err
 }
 
-// NoteDisconnect records the time if err means that a connection broke or a member stopped.
-// [Conn.Failed] calls it too.
-func (r *responseTracker) NoteDisconnect(err error) {
-	// After Error, only gRPC's own errors still have a status code.
-	if err = Error(err); status.Code(err) == codes.Unavailable || errors.Is(err, rpctypes.ErrStopped) {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		r.lastDisconnect = time.Now()
-	}
-}
-
-// sinceDisconnect returns the time since a connection last broke.
-func (r *responseTracker) sinceDisconnect() time.Duration {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return time.Since(r.lastDisconnect)
-}
-
 // learn updates the latency estimates with a response time. delay is what [Conn.Delay] returned
 // when the request was sent, and the moving average counts the response as at most four times that.
-// Without this cap, requests that waited out an election would postpone all later hedges beyond
-// their deadlines.
+// Without this cap, requests that waited out an election would inflate the average for a long time.
 func (r *responseTracker) learn(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	weight := time.Duration(4)
-	// With only a quarter of the first sample, the next request would be hedged just as its
-	// response arrives.
+	// With only a quarter of the first sample, Delay would be no longer than that sample.
 	if r.latency == 0 {
 		weight = 2
 	}
@@ -81,6 +68,7 @@ func (r *responseTracker) learn(took, delay time.Duration) {
 		r.fastest = took
 	}
 	r.fastest += (took - r.fastest) / 256 // drifts upward, in case the network has become slower
+	r.farthest = max(r.farthest-r.farthest/32, min(took, r.spread))
 }
 
 // SinceResponse returns the time since etcd last responded.
@@ -102,30 +90,80 @@ func (r *responseTracker) LastErr() error {
 func (r *responseTracker) Unresponsive(since time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.lastResponse.After(since) {
-		since = r.lastResponse
-	}
+	// After a probe's response, the client sends nothing while it waits for the other members.
+	silence := min(time.Since(since), time.Since(r.lastResponse), time.Since(r.lastProbe)-minTolerance)
 	// The moving average starts out too low, so fastest serves as a floor.
-	return time.Since(since) > max(minDelay, 4*max(r.latency, r.fastest))
+	return silence > max(minOverdue, 4*max(r.latency, r.fastest))
 }
 
-// Delay returns how long a request may go without a response before it is hedged: four times the
-// usual latency, and at least 25 ms.
+// Delay returns a generous estimate of how long a request takes: four times the usual latency, and
+// at least 25 ms.
 func (r *responseTracker) Delay() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return max(minDelay, 4*r.latency)
+	return max(minOverdue, 4*r.latency)
 }
 
-// lateDelay returns the hedging delay for a request with [Limit.HedgeLate]. It is doubled until the
-// first response, because requests may still be waiting for the connection.
-func (r *responseTracker) lateDelay() time.Duration {
+func (r *responseTracker) hasResponded() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.lastResponse.IsZero() {
-		return 2 * minLateDelay
+	return !r.lastResponse.IsZero()
+}
+
+// overdue returns how long a request may take before it starts a [comparison], given the time until
+// its deadline. It ignores the moving average, which one slow member would inflate until the
+// requests that reach that member were no longer overdue.
+func (r *responseTracker) overdue(left time.Duration) time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	usual := connectTime
+	if !r.lastResponse.IsZero() {
+		// A comparison would tolerate a member that is only slightly farther away than the others.
+		usual = max(4*r.fastest, min(2*r.farthest, minTolerance))
 	}
-	return minLateDelay
+	return max(minOverdue, 2*r.fastest, min(max(usual, r.decayed()), left/4))
+}
+
+// tolerate records that a request or a probe took this long although no member was at fault. For a
+// while, the client then has the patience to wait twice as long before it suspects a member, so a
+// slow cluster gets few probes. The patience grows only in steps, so that a single stall, such as a
+// network outage, has little effect.
+func (r *responseTracker) tolerate(took time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	before := r.decayed()
+	if after := min(2*took, 16*max(before, minOverdue), maxPatience); after > before {
+		r.tolerated, r.toleratedAt = after, time.Now()
+	}
+}
+
+// patience returns what is left of the delay that [responseTracker.tolerate] has recorded.
+func (r *responseTracker) patience() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.decayed()
+}
+
+// decayed is patience for a caller that holds mu.
+func (r *responseTracker) decayed() time.Duration {
+	if r.tolerated == 0 {
+		return 0
+	}
+	return r.tolerated >> (time.Since(r.toleratedAt) / patienceHalfLife)
+}
+
+// measure records how long after the first member another one responded to [Conn.Verify].
+func (r *responseTracker) measure(spread time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.spread, r.farthest, r.measured = spread, spread, true
+}
+
+// distance returns how much longer the farthest member takes than the nearest.
+func (r *responseTracker) distance() (farthest time.Duration, known bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.farthest, r.measured
 }
 
 // Pipeline estimates how many etcd commits fit into one network round trip, assuming that a commit

@@ -19,7 +19,7 @@ func TestDelay_FollowsResponseLatency(t *testing.T) {
 		}
 		require.Equal(t, 25*ms, conn.Delay())
 		do(16*ms, nil)
-		require.Equal(t, 32*ms, conn.Delay(), "the second request must not be hedged just as it returns")
+		require.Equal(t, 32*ms, conn.Delay())
 		for range 50 {
 			do(16*ms, nil)
 			do(ms, rpctypes.ErrPermissionDenied)
@@ -28,7 +28,7 @@ func TestDelay_FollowsResponseLatency(t *testing.T) {
 	})
 }
 
-// Many requests wait out an election together. That must not postpone later hedges by seconds.
+// Many requests wait out an election together. That must not inflate the estimate by seconds.
 func TestDelay_AfterAnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
@@ -54,5 +54,28 @@ func TestUnresponsive(t *testing.T) {
 		time.Sleep(time.Second)
 		require.True(t, conn.Unresponsive(time.Time{}))
 		require.False(t, conn.Unresponsive(time.Now()))
+	})
+}
+
+func TestOverdue(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const left = 5 * time.Second
+		conn := newConn(t)
+		require.Equal(t, connectTime, conn.overdue(left), "the first request may be waiting for a connection")
+		require.Equal(t, 50*ms, conn.overdue(200*ms), "a short deadline must leave time for a comparison")
+		conn.Responded()
+		conn.learn(ms, minOverdue)
+		require.Equal(t, minOverdue, conn.overdue(left))
+		conn.measure(40 * ms)
+		require.Equal(t, 80*ms, conn.overdue(left), "one member is farther away")
+
+		conn.tolerate(time.Minute)
+		require.Equal(t, 16*minOverdue, conn.overdue(left), "a single stall has a limited effect")
+		conn.tolerate(time.Minute)
+		require.Equal(t, maxPatience, conn.overdue(left))
+		time.Sleep(patienceHalfLife)
+		require.Equal(t, maxPatience/2, conn.overdue(left))
+		time.Sleep(time.Hour)
+		require.Equal(t, 80*ms, conn.overdue(left))
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -40,7 +41,6 @@ func (c *Conn) read(limit time.Duration) error {
 // start grants a lease and verifies it, as a new client does.
 func (c *Conn) start() error {
 	limit := within(time.Minute)
-	limit.HedgeLate = true
 	r := Do(limit, c, func(ctx context.Context) (*pb.LeaseGrantResponse, error) {
 		return c.Lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 10})
 	})
@@ -48,6 +48,17 @@ func (c *Conn) start() error {
 		return r.Err
 	}
 	return c.Verify(limit, r.Value.ID)
+}
+
+// countSuccesses returns an interceptor that counts the successful requests of one type.
+func countSuccesses[Request any](n *atomic.Int64) grpc.UnaryClientInterceptor {
+	return func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		err := invoke(ctx, method, req, reply, cc, opts...)
+		if _, ok := req.(Request); ok && err == nil {
+			n.Add(1)
+		}
+		return err
+	}
 }
 
 const password = "secret"

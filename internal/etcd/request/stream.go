@@ -6,35 +6,51 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 )
 
 // A Stream is a gRPC stream to one member.
 type Stream[T any] struct {
 	Client T
-	Member string // the member's address
+	Route  *Route // the route that was current when the stream was opened
 	Cancel context.CancelFunc
 
 	// DropAuthToken must be called if etcd rejects the stream's auth token. The next stream then
 	// gets a new auth token, unless the rejected one had only just been issued.
 	DropAuthToken func()
+
+	conn    *Conn
+	address string // of the member
+}
+
+// Superseded reports whether the caller should replace the stream, because its member is bad or its
+// connection is no longer needed. If that would cost a login, the stream is good enough until a
+// [Watchdog] finds otherwise.
+func (s *Stream[T]) Superseded() bool {
+	return !s.conn.LogsInPerStream() && s.conn.router.superseded(s.Route, s.address)
 }
 
 // An Opener opens streams of one kind.
 type Opener[T interface{ Context() context.Context }] struct {
-	open func(context.Context) (T, error)
+	open func(context.Context, *Route) (T, error)
 
 	// If every stream costs a login, streams are opened through sharedLogin, which keeps each one
 	// until a call to Open claims it.
 	sharedLogin[*Stream[T]]
 }
 
-// Open opens a stream, if possible to a member other than avoid. ctx bounds only the opening: the
-// stream stays open until life is done or the caller calls Cancel.
-func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], error) {
+func (o *Opener[T]) init(c *Conn, open func(context.Context, *Route) (T, error)) {
+	o.conn, o.kind, o.open = c, streamLogin, open
+}
+
+// Open opens a stream on the current route. ctx bounds only the opening: the stream stays open until
+// life is done or the caller calls Cancel.
+func (o *Opener[T]) Open(ctx, life context.Context) (*Stream[T], error) {
 	began := time.Now()
 	for o.conn.LogsInPerStream() {
-		r, err := o.get(ctx, avoid)
+		r, err := o.get(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -51,15 +67,15 @@ func (o *Opener[T]) Open(ctx, life context.Context, avoid string) (*Stream[T], e
 			return s, nil
 		}
 	}
-	return o.openAnother(ctx, life, avoid, 2*o.conn.Members()-1)
+	return o.openNow(ctx, life)
 }
 
 // get opens a stream through [sharedLogin], or returns the one that is waiting there. It doesn't
 // claim the stream, which remains available to the next call to [Opener.Open].
-func (o *Opener[T]) get(ctx context.Context, avoid string) (*loginResult[*Stream[T]], error) {
+func (o *Opener[T]) get(ctx context.Context) (*loginResult[*Stream[T]], error) {
 	var opened atomic.Bool // only the first attempt that succeeds keeps its stream
 	return o.sharedLogin.get(ctx, func(ctx context.Context) (*Stream[T], error) {
-		s, err := o.openAnother(ctx, o.conn.life, avoid, 2)
+		s, err := o.openNow(ctx, o.conn.life)
 		if err == nil && !opened.CompareAndSwap(false, true) {
 			s.Cancel()
 			err = context.Canceled
@@ -71,33 +87,35 @@ func (o *Opener[T]) get(ctx context.Context, avoid string) (*loginResult[*Stream
 	})
 }
 
-// openAnother opens streams until one reaches a member other than avoid, or attempts run out, in
-// which case it returns the last one. gRPC picks members round-robin, but all the client's requests
-// take turns, so two streams in a row may reach the same unresponsive member.
-func (o *Opener[T]) openAnother(ctx, life context.Context, avoid string, attempts int) (*Stream[T], error) {
-	life = clientv3.WithRequireLeader(life)
-	for ; ; attempts-- {
-		life, cancel := context.WithCancel(life)
-		stop := context.AfterFunc(ctx, cancel)
-		client, err := o.open(o.conn.authTokens.mark(life))
-		if !stop() && err == nil {
-			err = context.Cause(ctx)
-		}
-		if err != nil {
-			cancel()
-			return nil, err
-		}
-		o.conn.authTokens.streamOpened()
-		member := ""
-		if p, ok := peer.FromContext(client.Context()); ok {
-			member = p.Addr.String()
-		}
-		if attempts <= 1 || member != avoid {
-			used := o.conn.authTokens.shared.known()
-			return &Stream[T]{client, member, cancel, func() { o.conn.authTokens.rejected(used) }}, nil
-		}
-		cancel()
+// openNow is like [Opener.Open], but doesn't share a login with other calls.
+func (o *Opener[T]) openNow(ctx, life context.Context) (*Stream[T], error) {
+	c := o.conn
+	on := c.router.acquire()
+	life, cancel := context.WithCancel(clientv3.WithRequireLeader(life))
+	if on.pinned() {
+		context.AfterFunc(life, func() { c.router.release(on) })
 	}
+	stop := context.AfterFunc(ctx, cancel)
+	client, err := o.open(c.authTokens.mark(life), on)
+	if !stop() && err == nil {
+		err = context.Cause(ctx)
+	}
+	if err != nil {
+		cancel()
+		// After Error, only gRPC's own errors still have a status code. The others come from the
+		// login, which may have taken another route.
+		if status.Code(Error(err)) == codes.Unavailable {
+			c.router.failed(on, err)
+		}
+		return nil, err
+	}
+	c.authTokens.streamOpened()
+	used := c.authTokens.shared.known()
+	s := &Stream[T]{Client: client, Route: on, Cancel: cancel, DropAuthToken: func() { c.authTokens.rejected(used) }, conn: c}
+	if p, ok := peer.FromContext(client.Context()); ok {
+		s.address = p.Addr.String()
+	}
+	return s, nil
 }
 
 // StreamNeedsLogin reports whether opening a stream now would cost a login.

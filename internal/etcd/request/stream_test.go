@@ -3,7 +3,6 @@ package request
 import (
 	"context"
 	"errors"
-	"net"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -13,7 +12,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/peer"
 
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
@@ -22,52 +20,29 @@ type fakeStream struct{ ctx context.Context }
 
 func (s fakeStream) Context() context.Context { return s.ctx }
 
-func TestOpener_AvoidsAMember(t *testing.T) {
+func TestOpener_Open(t *testing.T) {
 	errRejected := errors.New("refused")
 	ended, end := context.WithCancel(t.Context())
 	end()
 	for _, c := range []struct {
-		name    string
-		members int
-		chosen  []string // the members that gRPC picks, in order; "" rejects the stream
-		ctx     context.Context
-		want    string
-		opened  int
-		err     error
-	}{
-		{"another member on the first try", 3, []string{"b", "c"}, t.Context(), "b", 1, nil},
-		{"the same member twice", 3, []string{"a", "a", "b"}, t.Context(), "b", 3, nil},
-		{"always the same member", 3, []string{"a", "a", "a", "a", "a", "a"}, t.Context(), "a", 5, nil},
-		{"only one member", 1, []string{"a", "a"}, t.Context(), "a", 1, nil},
-		{"rejected", 3, []string{"a", ""}, t.Context(), "", 2, errRejected},
-		{"context is done", 3, []string{"b"}, ended, "", 1, context.Canceled},
-	} {
-		t.Run(c.name, func(t *testing.T) {
-			conn := newConn(t)
-			conn.Members = func() int { return c.members }
-			var opened []context.Context
-			opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
-				member := c.chosen[len(opened)]
-				opened = append(opened, ctx)
-				if member == "" {
-					return fakeStream{}, errRejected
-				}
-				return fakeStream{peer.NewContext(ctx, &peer.Peer{Addr: &net.UnixAddr{Name: member}})}, nil
-			}}
-			s, err := opener.Open(c.ctx, t.Context(), "a")
-			require.ErrorIs(t, err, c.err)
-			require.Len(t, opened, c.opened)
-			if err == nil {
-				require.Equal(t, c.want, s.Member)
-				require.NoError(t, s.Client.ctx.Err())
-				s.Cancel()
-			}
-			for _, ctx := range opened {
-				md, _ := metadata.FromOutgoingContext(ctx)
-				require.NotEmpty(t, md.Get(rpctypes.MetadataRequireLeaderKey), "etcd must close the stream if the member has no leader")
-				require.Error(t, ctx.Err(), "Open leaked a stream")
-			}
+		ctx       context.Context
+		fail, err error
+	}{{t.Context(), nil, nil}, {t.Context(), errRejected, errRejected}, {ended, nil, context.Canceled}} {
+		var opened context.Context
+		var opener Opener[fakeStream]
+		opener.init(newConn(t), func(ctx context.Context, _ *Route) (fakeStream, error) {
+			opened = ctx
+			return fakeStream{ctx}, c.fail
 		})
+		s, err := opener.Open(c.ctx, t.Context())
+		require.ErrorIs(t, err, c.err)
+		if err == nil {
+			require.NoError(t, opened.Err())
+			s.Cancel()
+		}
+		md, _ := metadata.FromOutgoingContext(opened)
+		require.NotEmpty(t, md.Get(rpctypes.MetadataRequireLeaderKey), "etcd must close the stream if the member has no leader")
+		require.Error(t, opened.Err(), "Open leaked a stream")
 	}
 }
 
@@ -80,7 +55,8 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 		conn.Etcd.Username = "user"
 		var opened []context.CancelFunc // each closes one stream
 		closeImmediately := false
-		opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
+		var opener Opener[fakeStream]
+		opener.init(conn, func(ctx context.Context, _ *Route) (fakeStream, error) {
 			time.Sleep(time.Second)
 			ctx, end := context.WithCancel(ctx)
 			opened = append(opened, end)
@@ -88,17 +64,17 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 				end()
 			}
 			return fakeStream{ctx}, nil
-		}}
+		})
 		giveUp := func() {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 			defer cancel()
-			_, err := opener.Open(ctx, t.Context(), "a")
+			_, err := opener.Open(ctx, t.Context())
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			time.Sleep(time.Minute)
 			synctest.Wait() // the stream is now open
 		}
 		open := func() *Stream[fakeStream] {
-			s, err := opener.Open(t.Context(), t.Context(), "a")
+			s, err := opener.Open(t.Context(), t.Context())
 			require.NoError(t, err)
 			return s
 		}
@@ -130,23 +106,6 @@ func TestOpener_OneLoginForEachStream(t *testing.T) {
 	})
 }
 
-// An etcd client that logs in for each stream also avoids the unresponsive member.
-func TestOpener_AvoidsAMemberDespiteTheLogin(t *testing.T) {
-	conn := newConn(t)
-	defer conn.Close()
-	conn.Etcd.Username = "user"
-	chosen := []string{"a", "b"}
-	opener := Opener[fakeStream]{sharedLogin: sharedLogin[*Stream[fakeStream]]{conn: conn}, open: func(ctx context.Context) (fakeStream, error) {
-		member := chosen[0]
-		chosen = chosen[1:]
-		return fakeStream{peer.NewContext(ctx, &peer.Peer{Addr: &net.UnixAddr{Name: member}})}, nil
-	}}
-	s, err := opener.Open(t.Context(), t.Context(), "a")
-	require.NoError(t, err)
-	defer s.Cancel()
-	require.Equal(t, "b", s.Member)
-}
-
 // After a busy period, etcd sends many events in one response, which can exceed gRPC's default
 // limit of 4 MiB.
 func TestOpener_LargeResponses(t *testing.T) {
@@ -161,7 +120,7 @@ func TestOpener_LargeResponses(t *testing.T) {
 			_, err := cluster.Leader().Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}})
 			require.NoError(t, err)
 		}
-		s, err := conn.Watches.Open(t.Context(), t.Context(), "")
+		s, err := conn.Watches.Open(t.Context(), t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
 		create := &pb.WatchCreateRequest{Key: []byte("key"), StartRevision: 1}

@@ -35,6 +35,10 @@ func (c *Settings) NewConn(locks locker.Client) *Conn { return &Conn{c, locks, e
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
 	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
 	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout))}
+	if c.dialer == nil {
+		c.dialer = etcd.NewDialer()
+	}
+	config.DialOptions = append(config.DialOptions, c.dialer)
 	config.Username, config.Password = c.credentials()
 	if config.Username != "" && config.Password == "" {
 		return nil, exit.Usagef("user %q requires a password; use --user NAME:PASSWORD or set ETCDCTL_PASSWORD", config.Username)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
 // Settings holds the settings for connecting to etcd. Its flags and environment variables are the
@@ -25,6 +26,9 @@ type Settings struct {
 
 	given map[string]bool // flags set by the command line, a variable or the file
 	file  string          // path of the configuration file, if it set the endpoints
+
+	// dialer is shared by all connections, so that a retry can use the result of a slow DNS lookup.
+	dialer etcd.Dialer
 }
 
 const defaultEndpoints = "127.0.0.1:2379"

@@ -133,7 +133,7 @@ func TestAwaitStop_ConnectedHolder(t *testing.T) {
 	}
 }
 
-// If the response to the overwrite is late, the hedged request must not mistake the first request's
+// If the response to the overwrite is late, the resent request must not mistake the first request's
 // write for a new holder. A real new holder is left alone.
 func TestChange_Duplicate(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {

@@ -19,8 +19,8 @@ const (
 	// probeInterval is the shortest time between two rounds of probes.
 	probeInterval = time.Second
 
-	// probeTimeout is how long a member may take to respond to a probe.
-	probeTimeout = time.Minute
+	// verifyTimeout is how long a member may take to respond to a probe.
+	verifyTimeout = time.Minute
 
 	// probeLoginInterval is the shortest time between two logins that only serve to identify a
 	// cluster which the client already rejects.
@@ -43,16 +43,41 @@ const (
 type probes struct {
 	dialing sync.Map // endpoint -> chan struct{}, which is full while a probe dials it
 
-	mu       sync.Mutex      // guards verified
+	mu       sync.Mutex      // guards the fields below
+	early    *connections    // opened by [Conn.Predial] for the first call of Verify, or nil
 	verified <-chan struct{} // closed when [Conn.Verify] no longer blocks; nil before its first call
+}
+
+// Predial starts to open the connections that the first call of [Conn.Verify] needs, so that they
+// are ready when the first lease is granted. The caller must call done after Verify, or once it
+// knows that the grant has failed.
+func (c *Conn) Predial() (done func()) {
+	c.probes.mu.Lock()
+	defer c.probes.mu.Unlock()
+	if c.probes.verified != nil || c.probes.early != nil || len(c.Etcd.Endpoints()) < 2 {
+		return func() {}
+	}
+	early := c.dialEndpoints()
+	c.probes.early = early
+	return func() {
+		c.probes.mu.Lock()
+		defer c.probes.mu.Unlock()
+		if c.probes.early == early {
+			c.probes.early = nil
+			early.close()
+		}
+	}
 }
 
 // Verify must be called with each newly granted lease before it is used. The first call checks that
 // every endpoint knows the lease, and all calls block until that check is done. An unresponsive
 // member delays them only briefly, and its late response still counts. Verify returns the result of
 // [Conn.Usable], except that with a single endpoint it does nothing and returns nil.
+//
+// The check also measures how much farther away than the nearest member the others are.
 func (c *Conn) Verify(limit Limit, lease int64) error {
 	if len(c.Etcd.Endpoints()) < 2 {
+		c.measure(0)
 		return nil
 	}
 	patience := min(max(verifyWait, 4*c.Delay()), time.Until(limit.Deadline)/2)
@@ -61,9 +86,19 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 		ctx, done := context.WithTimeout(c.life, patience)
 		c.probes.verified = ctx.Done()
 		c.cluster.beginProbes(0)
+		members := c.probes.early
+		if c.probes.early = nil; members == nil {
+			members = c.dialEndpoints()
+		}
+		c.measure(0)
 		c.tasks.Go(func() {
 			defer done()
-			c.probeEndpoints(lease)
+			first := sync.OnceValue(time.Now)
+			c.probeEndpoints(members, lease, func() {
+				if behind := time.Since(first()); behind <= maxTolerance { // otherwise the member is bad, not far away
+					c.measure(behind)
+				}
+			})
 		})
 	}
 	verified := c.probes.verified
@@ -79,33 +114,57 @@ func (c *Conn) Verify(limit Limit, lease int64) error {
 // [probeInterval].
 func (c *Conn) recheck() {
 	if c.cluster.beginProbes(probeInterval) {
-		c.tasks.Go(func() { c.probeEndpoints(noLease) })
+		c.tasks.Go(func() { c.probeEndpoints(c.dialEndpoints(), noLease, func() {}) })
 	}
 }
 
-// probeEndpoints finds out which cluster each endpoint belongs to. It only reads, and on a healthy
-// cluster none of its requests fails.
-func (c *Conn) probeEndpoints(lease int64) {
-	ctx, cancel := context.WithTimeout(c.life, probeTimeout)
+// connections has one connection to each endpoint, because gRPC doesn't let a request choose its
+// member.
+type connections struct {
+	ctx     context.Context // done when the connections are about to be closed
+	close   context.CancelFunc
+	members []chan *grpc.ClientConn // each receives one connection, or nil if dialing fails
+}
+
+// dialEndpoints dials every endpoint in the background. The caller must close the result.
+func (c *Conn) dialEndpoints() *connections {
+	all := &connections{}
+	all.ctx, all.close = context.WithCancel(c.life)
+	for _, endpoint := range c.Etcd.Endpoints() {
+		dialed := make(chan *grpc.ClientConn, 1)
+		all.members = append(all.members, dialed)
+		c.tasks.Go(func() {
+			member := c.dial(all.ctx, endpoint)
+			if dialed <- member; member != nil {
+				<-all.ctx.Done()
+				member.Close()
+			}
+		})
+	}
+	return all
+}
+
+// probeEndpoints finds out which cluster each endpoint belongs to, and then closes the connections.
+// It calls responded after each member's first response. It only reads, and on a healthy cluster
+// none of its requests fails.
+func (c *Conn) probeEndpoints(all *connections, lease int64, responded func()) {
+	defer all.close()
+	ctx, cancel := context.WithTimeout(all.ctx, verifyTimeout)
 	defer cancel()
-	endpoints := c.Etcd.Endpoints()
-	// gRPC doesn't let a request choose its member, so each endpoint gets its own connection.
-	members := make([]*grpc.ClientConn, len(endpoints))
-	witnesses := make(chan *grpc.ClientConn, len(endpoints))
+	witnesses := make(chan *grpc.ClientConn, len(all.members))
 	var probes sync.WaitGroup
-	for i, endpoint := range endpoints {
+	for _, dialed := range all.members {
 		probes.Go(func() {
-			if members[i] = c.dial(ctx, endpoint); members[i] != nil {
-				c.probe(c.authTokens.mark(ctx), members[i], lease, witnesses)
+			select {
+			case member := <-dialed:
+				if member != nil {
+					c.probe(c.authTokens.mark(ctx), member, lease, witnesses, responded)
+				}
+			case <-ctx.Done():
 			}
 		})
 	}
 	probes.Wait()
-	for _, member := range members {
-		if member != nil {
-			member.Close()
-		}
-	}
 }
 
 // dial connects to one endpoint. It returns nil if that fails or ctx is done.
@@ -123,7 +182,9 @@ func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
 	dialed := make(chan *grpc.ClientConn)
 	go func() {
 		member, _ := c.Etcd.Dial(endpoint) // nil on error
-		<-busy
+		if <-busy; member != nil {
+			member.Connect() // since 3.7, Dial leaves that to the first request
+		}
 		select {
 		case dialed <- member:
 		case <-ctx.Done():
@@ -142,8 +203,11 @@ func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
 
 // probe checks one member. If the member knows the lease, probe sends it to witnesses, so that
 // probes that miss the lease can ask it whether the lease is still alive.
-func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) {
+func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn, responded func()) {
 	header, missing, err := lookUp(ctx, member, lease)
+	if err == nil {
+		responded()
+	}
 	if AuthTokenRejected(err) {
 		header = c.headerOfRejection(ctx, member)
 	}

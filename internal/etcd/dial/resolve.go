@@ -1,0 +1,130 @@
+package dial
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// reuseAfter is how long a dial waits for DNS before it uses the host's last addresses.
+	reuseAfter = 100 * time.Millisecond
+
+	// reportAfter is how long a dial waits for DNS if there are no such addresses. It then fails, so
+	// that a request that times out can name the cause. gRPC's next dial waits for the same lookup.
+	reportAfter = time.Second
+
+	// lookupTimeout limits a lookup. By default, the resolver tries three name servers twice, for
+	// 5 s each.
+	lookupTimeout = 30 * time.Second
+)
+
+// A resolver looks up host names, and remembers their addresses. Go's resolver has no cache, and
+// repeats a lost query only after 5 s, which would prolong a short network outage.
+type resolver struct {
+	lookup func(ctx context.Context, host string) (addresses []string, err error)
+	dials  atomic.Uint32
+
+	mu    sync.Mutex // guards hosts and their fields
+	hosts map[string]*host
+}
+
+type host struct {
+	addresses []string // from the last lookup that had a definite result
+	running   *lookup  // nil if there is none
+}
+
+type lookup struct {
+	done chan struct{} // closed once err and the host's addresses are set
+	err  error
+}
+
+func newResolver() *resolver {
+	r := &resolver{lookup: net.DefaultResolver.LookupHost, hosts: map[string]*host{}}
+	r.dials.Store(rand.Uint32()) // spreads clients' first connections across addresses
+	return r
+}
+
+// resolve returns a host's addresses, starting with a different one on each call. One host name may
+// resolve to all members, and always dialing the first address could keep reaching a frozen one.
+func (r *resolver) resolve(ctx context.Context, name, port string) (addresses []string, err error) {
+	hosts := []string{name}
+	if _, notIP := netip.ParseAddr(name); notIP != nil && name != "" {
+		if hosts, err = r.addressesOf(ctx, name); err != nil {
+			return nil, err
+		}
+	}
+	first := r.dials.Add(1) % uint32(len(hosts))
+	for _, h := range slices.Concat(hosts[first:], hosts[:first]) {
+		addresses = append(addresses, net.JoinHostPort(h, port))
+	}
+	return addresses, nil
+}
+
+// addressesOf returns at least one address, or an error. If DNS is slow or unreachable, the result
+// is that of an earlier lookup.
+func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, error) {
+	h, l, wait := r.start(name)
+	ctx, cancel := context.WithTimeout(ctx, wait)
+	defer cancel()
+	err := fmt.Errorf("DNS lookup of %s is taking over %v", name, wait)
+	select {
+	case <-l.done:
+		err = l.err
+	case <-ctx.Done():
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(h.addresses) == 0 {
+		return nil, err
+	}
+	return h.addresses, nil
+}
+
+// start returns the running lookup of a name, which it starts if necessary, and how long to wait
+// for it.
+//
+// No one waits for the lookup's goroutine, because the next dial needs its result even if that
+// dial belongs to a new client. Each name has at most one, and it exits within lookupTimeout.
+func (r *resolver) start(name string) (h *host, l *lookup, wait time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if h = r.hosts[name]; h == nil {
+		h = &host{}
+		r.hosts[name] = h
+	}
+	if h.running == nil {
+		h.running = &lookup{done: make(chan struct{})}
+		go r.run(name, h)
+	}
+	if len(h.addresses) > 0 {
+		return h, h.running, reuseAfter
+	}
+	return h, h.running, reportAfter
+}
+
+func (r *resolver) run(name string, h *host) {
+	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
+	defer cancel()
+	addresses, err := r.lookup(ctx, name)
+	if err == nil && len(addresses) == 0 {
+		err = &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if dns, ok := errors.AsType[*net.DNSError](err); err == nil || ok && dns.IsNotFound {
+		h.addresses = addresses
+	}
+	if err != nil {
+		h.running.err = fmt.Errorf("DNS error: %w", err)
+	}
+	close(h.running.done)
+	h.running = nil
+}

@@ -1,0 +1,84 @@
+package dial
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// A lookupResult is what the name server does with one lookup.
+type lookupResult struct {
+	after   time.Duration
+	address string
+	err     error
+}
+
+// scripted returns a resolver that gets the given results in turn, and the number of its lookups.
+func scripted(results ...lookupResult) (*resolver, *atomic.Int64) {
+	r, lookups := newResolver(), new(atomic.Int64)
+	r.lookup = func(context.Context, string) ([]string, error) {
+		result := results[lookups.Add(1)-1]
+		if time.Sleep(result.after); result.err != nil {
+			return nil, result.err
+		}
+		return []string{result.address}, nil
+	}
+	return r, lookups
+}
+
+func TestResolve_AfterAnEarlierLookup(t *testing.T) {
+	for what, c := range map[string]struct {
+		second    lookupResult
+		want, err string
+		took      time.Duration
+	}{
+		"the host has moved":        {lookupResult{address: "127.0.0.2"}, "127.0.0.2:1", "", 0},
+		"the query is lost":         {lookupResult{after: 5 * time.Second, address: "127.0.0.2"}, "127.0.0.1:1", "", reuseAfter},
+		"the name server fails":     {lookupResult{err: &net.DNSError{Err: "server misbehaving"}}, "127.0.0.1:1", "", 0},
+		"the name no longer exists": {lookupResult{err: &net.DNSError{Err: "no such host", Name: "etcd", IsNotFound: true}}, "", "DNS error: lookup etcd: no such host", 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			defer time.Sleep(c.second.after)
+			r, _ := scripted(lookupResult{address: "127.0.0.1"}, c.second)
+			_, err := r.resolve(t.Context(), "etcd", "1")
+			require.NoError(t, err)
+			began := time.Now()
+			addresses, err := r.resolve(t.Context(), "etcd", "1")
+			require.Equal(t, c.took, time.Since(began), what)
+			if c.err != "" {
+				require.EqualError(t, err, c.err)
+				return
+			}
+			require.NoError(t, err, what)
+			require.Equal(t, []string{c.want}, addresses, what)
+		})
+	}
+}
+
+// The first name server is down, so every lookup takes 5 s. The dials that give up meanwhile blame
+// DNS, and don't make the lookup start over.
+func TestResolve_SlowFirstLookup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, lookups := scripted(lookupResult{after: 5*time.Second - 1, address: "127.0.0.1"})
+		for range 4 {
+			_, err := r.resolve(t.Context(), "etcd", "1")
+			require.EqualError(t, err, "DNS lookup of etcd is taking over 1s")
+		}
+		addresses, err := r.resolve(t.Context(), "etcd", "1")
+		require.NoError(t, err)
+		require.Equal(t, []string{"127.0.0.1:1"}, addresses)
+		require.EqualValues(t, 1, lookups.Load())
+	})
+}
+
+func TestResolve_NeedsNoLookupForAnAddress(t *testing.T) {
+	r, _ := scripted()
+	addresses, err := r.resolve(t.Context(), "::1", "1")
+	require.NoError(t, err)
+	require.Equal(t, []string{"[::1]:1"}, addresses)
+}

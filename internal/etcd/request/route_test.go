@@ -1,0 +1,440 @@
+package request
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A rig is a Conn with real gRPC connections to three members. The endpoints "0", "1" and "2" lead
+// to one member each, and "balancer" leads to each in turn.
+type rig struct {
+	*Conn
+	t       *testing.T
+	cluster *memetcd.Cluster
+	stop    [3]func()
+	delay   [3]atomic.Int64 // how long each member takes for a request, in nanoseconds
+	log     strings.Builder // read it with logged
+
+	writes, probes, canceled atomic.Int64 // as the members see them
+	dials, open              atomic.Int64
+	deadUpTo                 atomic.Int64 // the connections up to this number deliver nothing
+}
+
+func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*testing.T, *rig)) {
+	synctest.Test(t, func(t *testing.T) {
+		r := &rig{t: t, cluster: memetcd.New(memetcd.Config{Members: 3})}
+		defer r.cluster.Close()
+		var listeners [3]*bufconn.Listener
+		for i, m := range r.cluster.Members() {
+			listeners[i] = bufconn.Listen(1 << 16)
+			r.stop[i] = m.Serve(listeners[i], grpc.UnaryInterceptor(r.serve(i)))
+			defer r.stop[i]()
+		}
+		if prepare != nil {
+			prepare(r)
+		}
+		etcd, err := clientv3.New(clientv3.Config{
+			Endpoints: strings.Fields(endpoints), Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
+			DialOptions: []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+				number := r.dials.Add(1)
+				member := number % 3
+				if address != "balancer" {
+					member = int64(address[0] - '0')
+				}
+				raw, err := listeners[member].DialContext(ctx)
+				if err != nil {
+					return nil, err
+				}
+				r.open.Add(1)
+				return &rigConn{Conn: raw, rig: r, number: number, member: member}, nil
+			})},
+		})
+		require.NoError(t, err)
+		defer etcd.Close()
+		r.Conn = NewConn(etcd)
+		r.TTL, r.Log = 15*time.Second, slog.New(slog.NewTextHandler(&r.log, nil))
+		defer func() {
+			r.Close()
+			synctest.Wait()
+			assert.LessOrEqual(t, int(r.open.Load()), len(etcd.Endpoints()), "connections left after Close")
+		}()
+		require.NoError(t, r.start())
+		synctest.Wait()
+		test(t, r)
+	})
+}
+
+func (r *rig) serve(member int) grpc.UnaryServerInterceptor {
+	return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
+		switch req.(type) {
+		case *pb.TxnRequest:
+			r.writes.Add(1)
+		case *pb.RangeRequest:
+			r.probes.Add(1)
+		}
+		if syncutil.Sleep(ctx, ms+time.Duration(r.delay[member].Load())); ctx.Err() != nil {
+			r.canceled.Add(1)
+		}
+		return serve(ctx, req)
+	}
+}
+
+type rigConn struct {
+	net.Conn
+	rig            *rig
+	number, member int64
+	closing        sync.Once
+}
+
+func (c *rigConn) RemoteAddr() net.Addr { return &net.UnixAddr{Name: fmt.Sprint(c.member)} }
+
+func (c *rigConn) Write(p []byte) (int, error) {
+	if c.number <= c.rig.deadUpTo.Load() {
+		return len(p), nil
+	}
+	return c.Conn.Write(p)
+}
+
+func (c *rigConn) Close() error {
+	c.closing.Do(func() { c.rig.open.Add(-1) })
+	return c.Conn.Close()
+}
+
+// write sends n writes, one after the other, and returns how long the slowest took.
+func (r *rig) write(n int, limit time.Duration) (slowest time.Duration) {
+	r.t.Helper()
+	for range n {
+		began := time.Now()
+		require.NoError(r.t, r.read(limit))
+		slowest = max(slowest, time.Since(began))
+	}
+	return slowest
+}
+
+func (r *rig) resent() int {
+	_, resends := r.Stats()
+	return int(resends)
+}
+
+func (r *rig) pinnedTo() string { return r.router.current.Load().member }
+
+func (r *rig) logged() string {
+	synctest.Wait()
+	return r.log.String()
+}
+
+func TestRoute_HealthyClusterPaysNothing(t *testing.T) {
+	for _, distance := range [][3]time.Duration{{}, {40 * ms, 40 * ms, 40 * ms}, {0, 0, 60 * ms}, {100 * ms, 300 * ms, 300 * ms}} {
+		withRig(t, "0 1 2", func(r *rig) {
+			for i, d := range distance {
+				r.delay[i].Store(int64(d))
+			}
+		}, func(t *testing.T, r *rig) {
+			r.write(100, 5*time.Second)
+			require.EqualValues(t, 100, r.writes.Load(), distance)
+			require.Zero(t, r.probes.Load(), distance)
+			require.EqualValues(t, 3, r.open.Load(), distance)
+		})
+	}
+}
+
+// The client avoids a member that is much farther away than the others, but lets its requests to that
+// member finish.
+func TestRoute_DistantMember(t *testing.T) {
+	withRig(t, "0 1 2", func(r *rig) { r.delay[2].Store(int64(300 * ms)) }, func(t *testing.T, r *rig) {
+		r.write(6, 5*time.Second)
+		require.Equal(t, ms, r.write(3, 5*time.Second))
+		r.Drain(t.Context())
+		require.Zero(t, r.router.probing)
+		require.Zero(t, r.resent())
+		require.Zero(t, r.canceled.Load())
+	})
+}
+
+// A member that was merely busy when the client started doesn't count as distant for long.
+func TestRoute_MemberWasBusyAtTheStart(t *testing.T) {
+	withRig(t, "0 1 2", func(r *rig) { r.delay[2].Store(int64(400 * ms)) }, func(t *testing.T, r *rig) {
+		r.delay[2].Store(0)
+		r.write(200, time.Second)
+		r.cluster.Members()[2].Pause()
+		require.Less(t, r.write(3, 5*time.Second), minOverdue+minTolerance+10*ms)
+	})
+}
+
+func TestRoute_SlowClusterGetsNoDuplicates(t *testing.T) {
+	for _, latency := range []time.Duration{50 * ms, 400 * ms, 3 * time.Second} {
+		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			for i := range r.delay {
+				r.delay[i].Store(int64(latency + time.Duration(i)*latency/10))
+			}
+			r.write(100, 5*time.Second)
+			require.EqualValues(t, 100, r.writes.Load(), latency)
+			require.Empty(t, r.logged(), latency)
+			if latency < maxPatience {
+				require.Less(t, int(r.probes.Load()), 25, latency)
+				require.EqualValues(t, 6, r.dials.Load(), "only the etcd client and Verify should have dialed")
+			}
+		})
+	}
+}
+
+func TestRoute_AvoidsABadMemberUntilItRecovers(t *testing.T) {
+	for what, set := range map[string]func(r *rig, bad bool){
+		"partitioned": func(r *rig, bad bool) { r.cluster.Members()[2].Isolate(bad) },
+		"lagging":     func(r *rig, bad bool) { r.cluster.Members()[2].Lag(bad) },
+		"slow":        func(r *rig, bad bool) { r.delay[2].Store(map[bool]int64{true: int64(300 * ms)}[bad]) },
+	} {
+		t.Run(what, func(t *testing.T) {
+			withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+				r.write(1, time.Second)
+				set(r, true)
+				require.Less(t, r.write(3, 5*time.Second), minOverdue+minTolerance+10*ms)
+				require.Equal(t, ms, r.write(100, 5*time.Second))
+				require.Equal(t, 1, r.resent())
+				time.Sleep(10 * time.Minute)
+				require.Regexp(t, `^[^\n]*to one etcd member" member=[01] cause="slow or unresponsive: 2"\n$`, r.logged())
+				require.Less(t, int(r.probes.Load()), 60)
+
+				set(r, false)
+				for r.pinnedTo() != "" {
+					time.Sleep(time.Second)
+				}
+				require.Contains(t, r.logged(), "all members are responding")
+				require.EqualValues(t, 3, r.open.Load())
+			})
+		})
+	}
+}
+
+// A member that only responds now and then is not readmitted.
+func TestRoute_FlappingMember(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		m := r.cluster.Members()[2]
+		m.Lag(true)
+		r.write(3, time.Second)
+		for range 20 {
+			m.Lag(false)
+			time.Sleep(2*minRecheck - time.Second)
+			m.Lag(true)
+			time.Sleep(2 * minRecheck)
+		}
+		require.NotContains(t, r.logged(), "again")
+	})
+}
+
+func TestRoute_ShortDeadline(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[2].Pause()
+		r.write(10, 60*ms)
+	})
+}
+
+// The member that the route is pinned to fails after the first bad member has recovered.
+func TestRoute_PinnedMemberFails(t *testing.T) {
+	for what, fail := range map[string]func(r *rig, member int){
+		"hangs":   func(r *rig, member int) { r.delay[member].Store(int64(time.Hour)) },
+		"crashes": func(r *rig, member int) { r.stop[member]() },
+	} {
+		t.Run(what, func(t *testing.T) {
+			withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+				r.cluster.Members()[2].Lag(true)
+				r.write(3, time.Second)
+				r.cluster.Members()[2].Lag(false)
+				time.Sleep(time.Second)
+				first := r.pinnedTo()
+				fail(r, int(first[0]-'0'))
+				require.Less(t, r.write(10, 5*time.Second), minOverdue+minTolerance+10*ms)
+				require.NotEqual(t, first, r.pinnedTo())
+			})
+		})
+	}
+}
+
+func TestRoute_EndpointsChange(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[2].Lag(true)
+		r.write(3, time.Second)
+		r.Etcd.SetEndpoints("0", "1")
+		time.Sleep(minRecheck + ms)
+		require.Contains(t, r.logged(), "the endpoints have changed")
+		require.Empty(t, r.pinnedTo())
+	})
+}
+
+// Closing the etcd client is how a test simulates a crash, so nothing may remain connected.
+func TestRoute_EtcdClientIsClosed(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[2].Lag(true)
+		r.write(3, time.Second)
+		time.Sleep(probeTimeout)
+		require.NoError(t, r.Etcd.Close())
+		synctest.Wait()
+		require.Zero(t, r.open.Load())
+	})
+}
+
+// A stream moves off the bad member, and off a connection that is no longer needed. That connection
+// stays open until then.
+func TestRoute_Streams(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		open := func() *Stream[pb.Watch_WatchClient] {
+			s, err := r.Watches.Open(t.Context(), t.Context())
+			require.NoError(t, err)
+			return s
+		}
+		early := []*Stream[pb.Watch_WatchClient]{open(), open(), open()}
+		r.cluster.Members()[2].Lag(true)
+		r.write(3, time.Second)
+		for _, s := range early {
+			require.Equal(t, s.address == "2", s.Superseded(), s.address)
+			s.Cancel()
+		}
+		pinned := open()
+		require.False(t, pinned.Superseded())
+		r.cluster.Members()[2].Lag(false)
+		time.Sleep(time.Minute)
+		require.True(t, pinned.Superseded())
+		require.EqualValues(t, 4, r.open.Load())
+		pinned.Cancel()
+		synctest.Wait()
+		require.EqualValues(t, 3, r.open.Load())
+	})
+}
+
+// A write that a follower has forwarded to the failed leader is resent when the election is over.
+func TestResend_AfterAnElection(t *testing.T) {
+	for shift := range 3 {
+		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			r.write(1+shift, time.Second)
+			const election = 1500 * ms
+			r.cluster.Members()[0].Pause()
+			time.AfterFunc(election, r.cluster.ElectLeader)
+			require.Less(t, r.write(10, 5*time.Second), election+minTolerance+20*ms)
+			require.Equal(t, 1, r.resent())
+		})
+	}
+}
+
+// A leader that shuts down transfers its leadership within milliseconds, and drops proposals
+// meanwhile. Only the Raft term shows that.
+func TestResend_AfterALeadershipTransfer(t *testing.T) {
+	withRig(t, "1 2", nil, func(t *testing.T, r *rig) {
+		r.write(1, time.Second)
+		r.cluster.Members()[0].Pause()
+		time.AfterFunc(5*ms, r.cluster.ElectLeader)
+		require.Less(t, r.write(1, 5*time.Second), minOverdue+10*ms)
+		require.Empty(t, r.logged())
+	})
+}
+
+// The user may read only its own keys. A probe reads one of those, so that it learns the Raft term.
+func TestProbe_ReadsAKeyOfTheClient(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, network := newSecuredNetwork(t, 3)
+		probed := make(chan string, 100)
+		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			if read, ok := req.(*pb.RangeRequest); ok {
+				probed <- string(read.Key)
+			} else if _, ok := req.(*pb.TxnRequest); ok {
+				time.Sleep(time.Second)
+			}
+			return invoke(ctx, method, req, reply, cc, opts...)
+		})
+		own := &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("locks/a")}}}
+		group := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: own}}}}
+		require.NoError(t, Do(within(time.Minute), conn, func(ctx context.Context) (*pb.TxnResponse, error) { return conn.KV.Txn(ctx, group) }).Err)
+		require.Equal(t, "locks/a", <-probed)
+	})
+}
+
+// Without quorum, the client neither polls nor resends, and keeps its connections.
+func TestResend_NotWithoutQuorum(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.write(1, time.Second)
+		for _, m := range r.cluster.Members()[1:] {
+			m.Isolate(true)
+		}
+		require.ErrorIs(t, r.read(time.Minute), ErrNoAnswer)
+		require.Zero(t, r.resent())
+		require.Less(t, int(r.probes.Load()), 60)
+		require.Less(t, int(r.dials.Load()), 30)
+		require.Empty(t, r.logged())
+	})
+}
+
+// A NAT has dropped the client's connections, but new ones get through.
+func TestRoute_DeadConnections(t *testing.T) {
+	for _, endpoints := range []string{"0 1 2", "balancer"} {
+		withRig(t, endpoints, nil, func(t *testing.T, r *rig) {
+			r.write(1, time.Second)
+			r.deadUpTo.Store(r.dials.Load())
+			require.Less(t, r.write(10, 5*time.Second), minOverdue+stallTime+minTolerance+10*ms, endpoints)
+			time.Sleep(time.Second)
+			require.Contains(t, r.logged(), "the previous connection is slow or unresponsive")
+		})
+	}
+}
+
+// The only endpoint is a load balancer, and the member behind the client's connection is bad.
+func TestRoute_BehindALoadBalancer(t *testing.T) {
+	for what, fail := range map[string]func(m *memetcd.Member){
+		"frozen":      (*memetcd.Member).Pause,
+		"partitioned": func(m *memetcd.Member) { m.Isolate(true) },
+	} {
+		withRig(t, "balancer", nil, func(t *testing.T, r *rig) {
+			fail(r.cluster.Members()[1])
+			require.Less(t, r.write(10, 5*time.Second), minOverdue+stallTime+minTolerance+10*ms, what)
+			require.Equal(t, ms, r.write(10, 5*time.Second), what)
+		})
+	}
+}
+
+// Behind a load balancer, a member without an etcd leader rejects every stream, so nothing is ever
+// overdue.
+func TestRoute_RejectedBehindALoadBalancer(t *testing.T) {
+	withRig(t, "balancer", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[1].Isolate(true)
+		time.Sleep(memetcd.ElectionTime)
+		s, err := r.Renewals.Open(t.Context(), t.Context())
+		require.NoError(t, err)
+		defer s.Cancel()
+		_, err = s.Client.Recv()
+		r.Recover(s.Route, err)
+		time.Sleep(stallTime + minTolerance + 10*ms)
+		require.Equal(t, "balancer", r.pinnedTo())
+	})
+}
+
+// However many requests are overdue, the members get one probe each.
+func TestCompare_OnceForAllRequests(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.write(1, time.Second)
+		for i := range r.delay {
+			r.delay[i].Store(int64(60 * ms))
+		}
+		var all sync.WaitGroup
+		for range 100 {
+			all.Go(func() { assert.NoError(t, r.read(5*time.Second)) })
+		}
+		all.Wait()
+		require.EqualValues(t, 3, r.probes.Load())
+	})
+}

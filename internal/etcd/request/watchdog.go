@@ -1,0 +1,192 @@
+package request
+
+import (
+	"cmp"
+	"context"
+	"sync"
+	"time"
+)
+
+// An Expectation describes a message whose response the client is waiting for.
+type Expectation struct {
+	On       *Route        // the route that the message took; nil means the current one
+	Sent     time.Time     // when it was sent
+	Deadline time.Time     // when a response stops being useful
+	Overdue  time.Duration // how long after Sent the client starts looking for evidence
+
+	// Backstop, if positive, is how long after Sent the message counts as lost, provided that
+	// probes and other requests are much faster than that.
+	Backstop time.Duration
+
+	login   bool   // resending the message costs etcd a login
+	typical bool   // the message is an ordinary request, whose latency describes the cluster
+	term    uint64 // the Raft term that was known at Sent, or 0
+}
+
+// A Watchdog applies the rule for resending to one message. The rule is the same for requests,
+// logins, keepalives and watches. A message that is overdue starts a [comparison], and it is resent
+// only on evidence that it would otherwise get no timely response:
+//
+//   - Its route leads to a member that is silent although another one has responded.
+//   - Its route was pinned, and has been given up.
+//   - etcd has elected a new leader, so it may have dropped the message.
+//   - It is far older than the probes that were sent after it; see Expectation.Backstop.
+//
+// A cluster that is merely slow provides no such evidence, so it gets no duplicates.
+type Watchdog struct {
+	conn  *Conn
+	e     Expectation
+	timer *time.Timer
+
+	mu             sync.Mutex // guards the fields below
+	cancel         context.CancelFunc
+	stopped, fired bool
+}
+
+// Expect starts a Watchdog, which the caller must stop when the response arrives. If the message
+// should be resent, the Watchdog calls resend once, from another goroutine. resend must not block or
+// call Stop. Its argument reports whether the backstop was the reason.
+//
+// Expect starts no goroutine until the message is overdue.
+func (c *Conn) Expect(e Expectation, resend func(backstop bool)) *Watchdog {
+	e.On, e.term = cmp.Or(e.On, c.router.current.Load()), c.Now().Term()
+	w := &Watchdog{conn: c, e: e}
+	w.timer = time.AfterFunc(time.Until(e.Sent.Add(e.Overdue)), func() { c.tasks.Go(func() { w.run(resend) }) })
+	return w
+}
+
+// Stop stops the Watchdog, and reports whether it has called resend. It never calls resend after
+// Stop has returned.
+func (w *Watchdog) Stop() (fired bool) {
+	if w.timer.Stop() {
+		return false
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.stopped = true; w.cancel != nil {
+		w.cancel()
+	}
+	return w.fired
+}
+
+func (w *Watchdog) run(resend func(backstop bool)) {
+	ctx, cancel := context.WithDeadline(w.conn.life, w.e.Deadline)
+	defer cancel()
+	w.mu.Lock()
+	if w.cancel = cancel; w.stopped {
+		cancel()
+	}
+	w.mu.Unlock()
+
+	found, backstop := w.awaitEvidence(ctx)
+
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.fired = found && !w.stopped; w.fired {
+		resend(backstop)
+	}
+}
+
+// awaitEvidence asks for comparisons at growing intervals, until there is a reason to resend the
+// message or ctx is done.
+func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
+	c, e := w.conn, w.e
+	hurry, askAt := time.Until(e.Deadline)/4, time.Now()
+	for typical := e.typical; ctx.Err() == nil; {
+		// A dead auth token would make the probes hang too.
+		if !e.login && !c.authTokens.loggingIn() && c.sinceProbed() >= suspectAfter {
+			c.authTokens.suspect()
+		}
+		now := time.Now()
+		resendAt, backstop, changed := w.evidence(now)
+		if !resendAt.After(now) {
+			return true, backstop
+		}
+		if age := now.Sub(e.Sent); !askAt.After(now) {
+			askAt = now.Add(max(minOverdue, min(3*age, hurry, maxAskInterval)))
+			if !typical {
+				age = 0
+			}
+			if w.awaitsLogin(now.Add(-c.Delay())) { // the login has its own Watchdog
+				typical = false
+			} else if wait := c.router.compare(hurry, age); wait > 0 {
+				askAt = now.Add(wait)
+			} else {
+				typical = false
+			}
+		}
+		timer := time.NewTimer(min(askAt.Sub(now), resendAt.Sub(now)))
+		select {
+		case <-timer.C:
+		case <-changed:
+		case <-ctx.Done():
+		}
+		timer.Stop()
+	}
+	return false, false
+}
+
+// awaitsLogin reports whether a login may have held up the message at any time since then.
+func (w *Watchdog) awaitsLogin(since time.Time) bool {
+	t := &w.conn.authTokens
+	return !w.e.login && (t.loggingIn() || t.loggedInSince(since))
+}
+
+// evidence returns when the message should be resent according to what is known now, and a channel
+// that is closed when more is known. If there is no evidence, the time is past the deadline.
+func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, changed <-chan struct{}) {
+	c, e, r := w.conn, w.e, &w.conn.router
+	r.mu.Lock()
+	found, changed, replaced := r.found, r.changed, e.On != r.current.Load()
+	// A duplicate that may reach the bad member again, or costs a login, needs recent evidence.
+	recent := r.judging || found.ended.After(e.Sent)
+	var silentSince time.Time
+	if round := e.On.outrun; round != nil && round.silent > 0 && (recent || replaced && !e.login) {
+		silentSince = round.began
+	}
+	r.mu.Unlock()
+
+	switch {
+	case replaced && e.On.pinned(), found.showsElection(e):
+		return now, false, changed
+	case !silentSince.IsZero():
+		return w.outrunAt(silentSince, found, replaced), false, changed
+	case e.Backstop > 0 && found.last > 0 && !found.began.Before(e.Sent) && !w.awaitsLogin(found.began):
+		return e.Sent.Add(max(e.Backstop, 4*found.last, c.patience(), c.Delay())), true, changed
+	}
+	return e.Deadline.Add(time.Hour), false, changed
+}
+
+// outrunAt returns when to resend a message whose route has a member that has been silent since the
+// given time. replaced reports whether the client has a better route.
+func (w *Watchdog) outrunAt(silentSince time.Time, found finding, replaced bool) time.Time {
+	c, e := w.conn, w.e
+	if e.login || !replaced {
+		// A login must still be in time for the leases that wait for it.
+		return silentSince.Add(min(strongEvidence, cmp.Or(c.TTL/8, strongEvidence)))
+	}
+	// The member may just be far away. Avoiding it is free, but a duplicate is not.
+	farthest, known := c.distance()
+	if !known {
+		farthest = connectTime / 2
+	}
+	return e.Sent.Add(min(min(found.first, maxTolerance)+2*farthest, e.Deadline.Sub(e.Sent)/2))
+}
+
+// showsElection reports whether etcd seems to have changed its leader since a message was sent.
+func (f finding) showsElection(e Expectation) bool {
+	switch {
+	case f.ended.Before(e.Sent):
+		return false
+	case f.election.After(e.Sent):
+		return true
+	// A login starts with a linearizable read, which an election doesn't drop, and a burst of logins
+	// can cause a long silence by itself.
+	case e.login:
+		return false
+	case f.term > 0 && e.term > 0:
+		return f.term > e.term
+	}
+	// Without both terms, the only sign is a long silence of all members.
+	return f.first >= stallTime && !f.began.Before(e.Sent)
+}
