@@ -6,7 +6,8 @@
 //
 // TestVirtual runs the full matrix against an in-memory cluster in virtual time. TestReal runs each
 // situation against three real etcd members. TestCosts compares the requests and logins of each
-// call with testdata/costs.txt.
+// call with testdata/costs.txt. The tests in load_test.go and dns_test.go add the situations that
+// need a crowd of clients, or a measurement.
 //
 // The tests module uses the latest etcd client, which ignores grpc.WithBlock. To test with the
 // oldest supported client, which honors it, compile the same files in the root module:
@@ -102,7 +103,7 @@ func TestReal(t *testing.T) {
 				}
 			}
 			switch {
-			case !password && (situation.passwordOnly || i > 0 && !*full):
+			case situation.virtualOnly, !password && (situation.passwordOnly || i > 0 && !*full):
 			case situation.healthy:
 				healthy = append(healthy, run("", true, false))
 				if password && i == 0 || *full {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // The in-memory network replaces the sockets below the library's own dialer, so that even
@@ -47,6 +48,8 @@ type route struct {
 	network *valve // the group's; TCP handshakes pass through it, too
 	process *valve // the member's; its kernel still accepts connections and buffers their data
 
+	distance time.Duration // the round trip of a TCP handshake
+
 	mu       sync.Mutex        // guards all below
 	listener *bufconn.Listener // nil while connections are refused
 	severed  bool
@@ -69,7 +72,7 @@ func (r *route) listen() net.Listener {
 }
 
 func (r *route) dial(ctx context.Context) (net.Conn, error) {
-	if !r.network.pass(ctx.Done()) {
+	if syncutil.Sleep(ctx, r.distance); !r.network.pass(ctx.Done()) {
 		return nil, ctx.Err()
 	}
 	r.mu.Lock()

@@ -47,7 +47,7 @@ func newRealCluster(t *testing.T, s situation) *realCluster {
 		for _, g := range []group{subjects, holders} {
 			c.networks[g] = etcdtest.NewNetwork(t, c.etcd.Endpoints())
 		}
-		c.networks[subjects].Delay(s.latency / 2)
+		c.networks[subjects].Delay(s.latency[0] / 2)
 	}
 	return c
 }

@@ -11,19 +11,22 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
+const ms = time.Millisecond
+
 // A situation is a healthy cluster or an everyday failure.
 type situation struct {
 	name string
 
-	healthy       bool          // etcd must have nothing to complain about
-	outage        bool          // the clients under test cannot reach a quorum
-	othersProceed bool          // other clients can, so they take over the locks
-	holderLost    bool          // the rival of the paused calls never releases its locks
-	slow          bool          // real etcd takes long, but is mostly idle
-	transient     bool          // the failure is already over when begin returns
-	passwordOnly  bool          // the situation doesn't exist without authentication
-	clientNetwork bool          // the clients' network fails, which takes proxies on real etcd
-	latency       time.Duration // added to each round trip of the clients under test
+	healthy       bool                   // etcd must have nothing to complain about
+	outage        bool                   // the clients under test cannot reach a quorum
+	othersProceed bool                   // other clients can, so they take over the locks
+	holderLost    bool                   // the rival of the paused calls never releases its locks
+	slow          bool                   // real etcd takes long, but is mostly idle
+	transient     bool                   // the failure is already over when begin returns
+	passwordOnly  bool                   // the situation doesn't exist without authentication
+	clientNetwork bool                   // the clients' network fails, which takes proxies on real etcd
+	virtualOnly   bool                   // real etcd can't be put in this situation
+	latency       [members]time.Duration // added to each round trip of the clients under test, by member
 
 	// begin causes the failure, and returns a function that repairs it, or nil.
 	begin func(w *world) (end func())
@@ -31,7 +34,8 @@ type situation struct {
 
 var situations = []situation{
 	{name: "healthy", healthy: true, begin: func(*world) func() { return nil }},
-	{name: "distant and shared with other applications", healthy: true, clientNetwork: true, latency: 40 * time.Millisecond, begin: share},
+	{name: "distant and shared with other applications", healthy: true, clientNetwork: true, latency: [members]time.Duration{40 * ms, 40 * ms, 40 * ms}, begin: share},
+	{name: "members at different distances", healthy: true, virtualOnly: true, latency: [members]time.Duration{0, 40 * ms, 160 * ms}, begin: func(*world) func() { return nil }},
 
 	{name: "rolling restart", slow: true, transient: true, begin: func(w *world) func() {
 		for m := range members {
@@ -44,6 +48,10 @@ var situations = []situation{
 	{name: "leader down", begin: func(w *world) func() { w.kill(w.leader()); return nil }},
 	{name: "follower frozen", begin: func(w *world) func() { return freeze(w, w.follower()) }},
 	{name: "leader frozen", begin: func(w *world) func() { return freeze(w, w.leader()) }},
+	{name: "follower slow", virtualOnly: true, begin: func(w *world) func() {
+		w.cluster.(*virtualCluster).slowDown(w.follower(), 300*ms)
+		return nil
+	}},
 	{name: "follower partitioned", begin: func(w *world) func() { return isolate(w, w.follower()) }},
 	{name: "leader partitioned", begin: func(w *world) func() { return isolate(w, w.leader()) }},
 

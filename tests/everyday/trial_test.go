@@ -27,7 +27,7 @@ const (
 	staleWatch = 4 * time.Second
 
 	// failover adds the login that the move needs if the auth token has expired. A login that
-	// reaches a frozen member is hedged after 3 s.
+	// reaches a frozen member is resent within 3 s.
 	failover = staleWatch + 3*time.Second
 
 	// slowLogin is added to notice for an etcd client that logs in for every stream. The watch

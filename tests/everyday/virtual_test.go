@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"maps"
 	"path"
+	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,27 +24,30 @@ import (
 
 // Timings of etcd with its default flags.
 const (
-	electionTime   = 1900 * time.Millisecond // until a leader is replaced, or a member notices that it has none
-	evictionTime   = 3 * time.Second         // from then until that member ends the streams that require a leader
-	forwardTimeout = 7 * time.Second         // for a request that was forwarded to a failed leader
-	startupTime    = time.Second
-	loginTime      = 80 * time.Millisecond
-	requestTime    = time.Millisecond
+	startupTime = time.Second
+	loginTime   = 80 * time.Millisecond
+	requestTime = time.Millisecond
+	timeSlice   = 10 * time.Millisecond // of Go's scheduler, which makes concurrent logins share a CPU
 )
 
 // A virtualCluster is an in-memory etcd behind real gRPC servers. It adds what package memetcd
-// leaves to its caller: elections, restarts, and rejecting requests that require a leader.
+// leaves to its caller: elections, restarts, and a finite capacity.
 type virtualCluster struct {
 	etcd     *memetcd.Cluster
 	members  [members]*virtualMember
 	networks [groups]valve
-	latency  time.Duration   // added for the clients under test
 	life     context.Context // canceled when the test is over
 	timers   sync.WaitGroup
+
+	// A member finishes a login or a write even if the client has given up.
+	applying  chan struct{} // full while the cluster applies a write
+	loginTime atomic.Int64  // how much CPU time a login takes, in nanoseconds
+	writeTime atomic.Int64  // how long a write takes, in nanoseconds
 
 	mu       sync.Mutex     // guards all below, and the fields of virtualMember that say so
 	failures map[string]int // RPCs that failed, by method and error
 	sent     map[string]int // messages from the clients under test, by kind
+	proposed int            // how many of those were writes
 }
 
 type virtualMember struct {
@@ -52,27 +57,35 @@ type virtualMember struct {
 	process valve
 	stops   []func() // stop the gRPC servers; used only by the goroutine that causes failures
 
+	cores    chan struct{} // holds a value for each running login
+	distance time.Duration // added to each round trip of the clients under test
+	lag      atomic.Int64  // how late the member applies commits, in nanoseconds
+
 	// Guarded by cluster.mu:
-	up         bool                                        // running, not frozen and not isolated
-	leaderless bool                                        // the member knows that it has no leader
-	tokens     map[string]bool                             // auth tokens issued since the member started
-	streams    map[context.Context]context.CancelCauseFunc // those that require a leader
+	up     bool            // running, not frozen and not isolated
+	tokens map[string]bool // auth tokens issued since the member started
 }
 
+// cores is how many logins a member can check in parallel.
+const cores = 2
+
 func newVirtualCluster(t *testing.T, s situation) *virtualCluster {
-	c := &virtualCluster{etcd: memetcd.New(memetcd.Config{Members: members}), latency: s.latency, failures: map[string]int{}, sent: map[string]int{}}
+	c := &virtualCluster{etcd: memetcd.New(memetcd.Config{Members: members}), applying: make(chan struct{}, 1), failures: map[string]int{}, sent: map[string]int{}}
 	life, cancel := context.WithCancel(context.Background())
 	c.life = life
+	c.loginTime.Store(int64(loginTime))
 	for i, member := range c.etcd.Members() {
-		m := &virtualMember{Member: member, cluster: c, up: true, streams: map[context.Context]context.CancelCauseFunc{}}
+		m := &virtualMember{Member: member, cluster: c, up: true, cores: make(chan struct{}, cores), distance: s.latency[i]}
 		for g := range groups {
 			m.routes[g] = newRoute(&c.networks[g], &m.process)
 		}
+		m.routes[subjects].distance = m.distance
 		c.members[i] = m
 		m.serve()
 	}
 	t.Cleanup(func() {
 		cancel()
+		c.writeTime.Store(0)
 		c.timers.Wait()
 		for _, m := range c.members {
 			m.shutDown()
@@ -191,37 +204,20 @@ func (c *virtualCluster) setUp(up bool, is ...int) {
 		c.members[i].up = up
 	}
 	if up {
-		c.noticeLeader()
 		return
 	}
 	c.timers.Go(func() {
-		syncutil.Sleep(c.life, electionTime)
-		c.mu.Lock()
-		if !c.members[c.leader()].up {
-			c.etcd.ElectLeader()
-		}
-		c.noticeLeader()
-		c.mu.Unlock()
-
-		syncutil.Sleep(c.life, evictionTime)
+		// Just before the followers would start to reject requests that require a leader.
+		syncutil.Sleep(c.life, memetcd.ElectionTime-1)
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		for _, m := range c.members {
-			for _, cancel := range m.streams {
-				if m.leaderless {
-					cancel(rpctypes.ErrGRPCNoLeader)
-				}
-			}
+		if !c.members[c.leader()].up {
+			c.etcd.ElectLeader()
 		}
 	})
 }
 
-// noticeLeader requires c.mu.
-func (c *virtualCluster) noticeLeader() {
-	for _, m := range c.members {
-		m.leaderless = !m.up || !c.hasQuorum()
-	}
-}
+func (c *virtualCluster) slowDown(i int, lag time.Duration) { c.members[i].lag.Store(int64(lag)) }
 
 func (c *virtualCluster) stall(g group) { c.networks[g].shut() }
 
@@ -247,6 +243,13 @@ func (c *virtualCluster) complaints() (all []string) {
 	return all
 }
 
+// proposals returns how many writes the clients under test have sent.
+func (c *virtualCluster) proposals() int {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.proposed
+}
+
 func (c *virtualCluster) take(counts map[string]int) map[string]int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -262,18 +265,17 @@ type handler struct {
 
 func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (resp any, err error) {
 	defer func() {
-		if !isRead(req) || err != rpctypes.ErrGRPCPermissionDenied { // etcd neither logs nor counts that
+		// etcd neither logs nor counts these errors of a read.
+		if !isRead(req) || err != rpctypes.ErrGRPCPermissionDenied && err != rpctypes.ErrGRPCUserEmpty {
 			h.record(ctx, info.FullMethod, err)
 		}
 	}()
 	h.receive(info.FullMethod)
-	if ctx, err = h.admit(ctx); err != nil {
+	ctx = h.checkToken(ctx)
+	if err := h.Admit(ctx); err != nil {
 		return nil, err
 	}
-	if _, ok := req.(*pb.AuthenticateRequest); ok {
-		time.Sleep(loginTime)
-	}
-	if err := h.forward(ctx); err != nil {
+	if err := h.work(ctx, req); err != nil {
 		return nil, err
 	}
 	resp, err = serve(ctx, req)
@@ -290,62 +292,81 @@ func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 
 func (h handler) stream(server any, s grpc.ServerStream, info *grpc.StreamServerInfo, serve grpc.StreamHandler) (err error) {
 	defer func() { h.record(s.Context(), info.FullMethod, err) }()
-	ctx, err := h.admit(s.Context())
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	if requiresLeader(ctx) {
-		h.cluster.mu.Lock()
-		h.streams[ctx] = cancel
-		h.cluster.mu.Unlock()
-		defer func() {
-			h.cluster.mu.Lock()
-			defer h.cluster.mu.Unlock()
-			delete(h.streams, ctx)
-		}()
-	}
-	err = serve(server, serverStream{s, ctx, h, info.FullMethod})
-	if cause := context.Cause(ctx); cause == rpctypes.ErrGRPCNoLeader {
-		return cause
-	}
-	return err
+	return serve(server, serverStream{s, h.checkToken(s.Context()), h, info.FullMethod})
 }
 
 func isRead(req any) bool {
 	txn, _ := req.(*pb.TxnRequest)
-	return len(txn.GetSuccess()) == 1 && txn.Success[0].GetRequestRange() != nil && len(txn.Failure) == 0
+	_, isRange := req.(*pb.RangeRequest)
+	return isRange || len(txn.GetSuccess()) == 1 && txn.Success[0].GetRequestRange() != nil && len(txn.Failure) == 0
 }
 
-func requiresLeader(ctx context.Context) bool {
-	return len(metadata.ValueFromIncomingContext(ctx, rpctypes.MetadataRequireLeaderKey)) > 0
+// isWrite reports whether a request goes through the Raft log.
+func isWrite(req any) bool {
+	switch r := req.(type) {
+	case *pb.TxnRequest:
+		return slices.ContainsFunc(slices.Concat(r.Success, r.Failure), func(op *pb.RequestOp) bool { return op.GetRequestRange() == nil })
+	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest:
+		return true
+	}
+	return false
 }
 
-// admit rejects an RPC that requires a leader if the member has none. It also invalidates an auth
-// token that the member forgot when it restarted.
-func (h handler) admit(ctx context.Context) (context.Context, error) {
+// work blocks for as long as a request occupies the cluster.
+func (h handler) work(ctx context.Context, req any) error {
+	c := h.cluster
+	switch req.(type) {
+	case *pb.LeaseTimeToLiveRequest:
+		return h.forward(ctx)
+	case *pb.AuthenticateRequest:
+		// A login is a linearizable read, a password check and a proposal.
+		if _, err := h.Range(ctx, &pb.RangeRequest{Key: []byte{0}}); ctx.Err() != nil || err == rpctypes.ErrGRPCLeaderChanged {
+			return err
+		}
+		for range time.Duration(c.loginTime.Load()) / timeSlice {
+			h.cores <- struct{}{}
+			syncutil.Sleep(c.life, timeSlice)
+			<-h.cores
+		}
+		if err := h.forward(ctx); err != nil {
+			return err
+		}
+	}
+	if isWrite(req) && h.group == subjects {
+		c.mu.Lock()
+		c.proposed++
+		c.mu.Unlock()
+	}
+	// A read waits until the writes ahead of it have been applied.
+	c.applying <- struct{}{}
+	if isWrite(req) {
+		time.Sleep(time.Duration(c.writeTime.Load()))
+	}
+	<-c.applying
+	time.Sleep(time.Duration(h.lag.Load()))
+	return nil
+}
+
+// checkToken invalidates an auth token that the member forgot when it restarted.
+func (h handler) checkToken(ctx context.Context) context.Context {
 	h.cluster.mu.Lock()
 	defer h.cluster.mu.Unlock()
-	if h.leaderless && requiresLeader(ctx) {
-		return ctx, rpctypes.ErrGRPCNoLeader
-	}
 	if token := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC); len(token) > 0 && !h.tokens[token[0]] {
 		md, _ := metadata.FromIncomingContext(ctx)
 		md.Set(rpctypes.TokenFieldNameGRPC, "forgotten")
 		ctx = metadata.NewIncomingContext(ctx, md)
 	}
-	return ctx, nil
+	return ctx
 }
 
 // forward drops a request if the leader has failed and no election has happened yet, as etcd does
-// with proposals and keepalives. Real etcd retries reads, so they fare worse here.
+// with everything but reads. Package memetcd does the same for writes.
 func (h handler) forward(ctx context.Context) error {
 	h.cluster.mu.Lock()
 	lost := !h.cluster.members[h.cluster.leader()].up
 	h.cluster.mu.Unlock()
 	if lost {
-		syncutil.Sleep(ctx, forwardTimeout)
+		syncutil.Sleep(ctx, memetcd.RequestTimeout)
 		return rpctypes.ErrGRPCTimeout
 	}
 	return nil
@@ -364,7 +385,7 @@ func (h handler) receive(method string) {
 // respond delays a response by the network's latency.
 func (h handler) respond() {
 	if h.group == subjects {
-		time.Sleep(h.cluster.latency)
+		time.Sleep(h.distance)
 	}
 }
 

@@ -1,0 +1,288 @@
+package everyday
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/simnet"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A crowd is many clients with one setup, on a cluster with a finite capacity.
+type crowd struct {
+	*world
+	virtual *virtualCluster
+	setup   setup
+	clients []locker.Client
+	locks   []locker.Report // one for each client
+}
+
+// withCrowds runs a test with an empty crowd for each setup, or for each that has a password.
+func withCrowds(t *testing.T, s situation, test func(t *testing.T, c *crowd)) {
+	for _, setup := range setups {
+		if setup.password || !s.passwordOnly {
+			t.Run(setup.name, func(t *testing.T) {
+				t.Parallel()
+				simnet.Run(t, func(t *testing.T) {
+					cluster := newVirtualCluster(t, s)
+					test(t, &crowd{world: newWorld(t, cluster, setup.password), virtual: cluster, setup: setup})
+				})
+			})
+		}
+	}
+}
+
+// start starts n clients, one every gap. Each acquires a lock and keeps it.
+func (c *crowd) start(n int, gap, ttl time.Duration) {
+	c.clients, c.locks = make([]locker.Client, n), make([]locker.Report, n)
+	syncutil.For(n, n, func(i int) {
+		time.Sleep(time.Duration(i) * gap)
+		newClient, err := c.setup.constructor(c.world, subjects, ttl)
+		if err == nil {
+			c.clients[i], err = newClient()
+		}
+		if assert.NoError(c.t, err, "client %d", i) {
+			c.t.Cleanup(func() { c.clients[i].Close() })
+			c.locks[i] = c.clients[i].Lock(c.newName(), ours, nil)
+			assert.NoError(c.t, c.locks[i].Err, "client %d", i)
+		}
+	})
+	if c.t.Failed() {
+		c.t.FailNow()
+	}
+}
+
+func (c *crowd) lost() (n int) {
+	for _, lock := range c.locks {
+		if !lock.Held() {
+			n++
+		}
+	}
+	return n
+}
+
+func (c *crowd) resends() (n int64) {
+	for _, client := range c.clients {
+		n += client.Stats().Hedges
+	}
+	return n
+}
+
+// logins returns the number of logins since the last call.
+func (c *crowd) logins() int { return c.virtual.take(c.virtual.sent)["Authenticate"] }
+
+// slowLogins makes the members share one core, and each login take d of it. A small crowd then loads
+// the cluster as much as a large one does in reality.
+func (c *crowd) slowLogins(d time.Duration) {
+	core := make(chan struct{}, 1)
+	for _, m := range c.virtual.members {
+		m.cores = core
+	}
+	c.virtual.loginTime.Store(int64(d))
+}
+
+// A tally is the outcome of [crowd.work].
+type tally struct {
+	calls, failed, slowest atomic.Int64
+}
+
+// work has each client acquire and release a new lock about twice a second, for d.
+func (c *crowd) work(d time.Duration) *tally {
+	var all tally
+	var mu sync.Mutex // guards updates of all.slowest
+	end := time.Now().Add(d)
+	syncutil.For(len(c.clients), len(c.clients), func(i int) {
+		for random := rand.New(rand.NewPCG(*seed, uint64(i))); time.Now().Before(end); {
+			time.Sleep(time.Duration(random.Int64N(int64(time.Second))))
+			began := time.Now()
+			if ran(c.clients[i].TryDo(c.t.Context(), c.newName(), ours, func(context.Context, int64) error { return nil })) != nil {
+				all.failed.Add(1)
+			}
+			all.calls.Add(1)
+			mu.Lock()
+			all.slowest.Store(max(all.slowest.Load(), int64(time.Since(began))))
+			mu.Unlock()
+		}
+	})
+	return &all
+}
+
+// etcd can check each password once within the timeout, but not twice.
+func TestCrowd_StartsTogether(t *testing.T) {
+	withCrowds(t, situation{passwordOnly: true}, func(t *testing.T, c *crowd) {
+		const n = 15
+		c.slowLogins(300 * ms)
+		c.start(n, ms, ttls[0])
+		time.Sleep(30 * time.Second)
+		assert.Zero(t, c.lost(), "locks lost")
+		if c.setup.plain { // clientv3 logs in again for the keepalives and for the watches
+			assert.Equal(t, 3*n, c.logins())
+		} else {
+			assert.Equal(t, n, c.logins())
+		}
+		assert.Empty(t, c.complaints())
+	})
+}
+
+func TestCrowd_AuthTokensExpireTogether(t *testing.T) {
+	withCrowds(t, situation{passwordOnly: true}, func(t *testing.T, c *crowd) {
+		const n = 10
+		c.slowLogins(280 * ms)
+		interval := ttls[0] / 3
+		c.start(n, interval+interval/n, ttls[0]) // spreads the keepalives evenly
+		time.Sleep(10 * time.Second)
+		c.logins()
+		c.virtual.etcd.ExpireTokens()
+		time.Sleep(30 * time.Second)
+		assert.Zero(t, c.lost(), "locks lost")
+		assert.Equal(t, n, c.logins())
+	})
+}
+
+// After a restart, etcd needs longer than a TTL and a timeout to check all passwords. The clients
+// must wait for their logins instead of abandoning and repeating them, or it would never catch up.
+func TestCrowd_RecoversFromARestart(t *testing.T) {
+	withCrowds(t, situation{passwordOnly: true}, func(t *testing.T, c *crowd) {
+		const n, login = 12, time.Second
+		c.slowLogins(login)
+		c.start(n, 3*login, ttls[0])
+		time.Sleep(10 * time.Second)
+		c.kill(0, 1, 2)
+		c.world.start(0, 1, 2)
+		c.logins()
+		c.work(4 * n * login)
+		assert.LessOrEqual(t, c.logins(), 3*n)
+		assert.Zero(t, c.work(10*time.Second).failed.Load(), "failed calls")
+		assert.Zero(t, c.logins())
+	})
+}
+
+// The clients want about twice as many writes as the cluster can apply.
+func TestCrowd_OverloadsTheCluster(t *testing.T) {
+	withCrowds(t, situation{}, func(t *testing.T, c *crowd) {
+		c.start(20, 100*ms, ttls[1])
+		time.Sleep(ttls[1])
+		c.virtual.take(c.virtual.sent)
+		before := c.virtual.proposals()
+		c.virtual.writeTime.Store(int64(30 * ms))
+		defer c.virtual.writeTime.Store(0)
+		work := c.work(30 * time.Second)
+		sent, calls := c.virtual.take(c.virtual.sent), float64(work.calls.Load())
+		assert.Zero(t, work.failed.Load(), "failed calls")
+		assert.Zero(t, c.lost(), "locks lost")
+		assert.LessOrEqual(t, float64(c.virtual.proposals()-before)/calls, 2.2, "proposals per call")
+		assert.LessOrEqual(t, float64(sent["Txn"]+sent["Range"])/calls, 3.0, "RPCs per call")
+	})
+}
+
+func TestCrowd_AvoidsABadMember(t *testing.T) {
+	for what, fail := range map[string]func(c *crowd) (repair func()){
+		"frozen":      func(c *crowd) func() { return freeze(c.world, c.follower()) },
+		"partitioned": func(c *crowd) func() { return isolate(c.world, c.follower()) },
+		"slow":        func(c *crowd) func() { c.virtual.slowDown(c.follower(), 300*ms); return func() {} },
+	} {
+		t.Run(what, func(t *testing.T) {
+			withCrowds(t, situation{}, func(t *testing.T, c *crowd) {
+				c.start(5, 100*ms, ttls[0])
+				healthy := c.work(3 * time.Second)
+				defer fail(c)()
+				first := c.work(3 * time.Second)
+				assert.Less(t, time.Duration(first.slowest.Load()), 200*ms, "the first delay")
+				later := c.work(10 * time.Second)
+				assert.Equal(t, time.Duration(healthy.slowest.Load()), time.Duration(later.slowest.Load()), "the slowest call")
+				assert.Zero(t, first.failed.Load()+later.failed.Load(), "failed calls")
+				assert.Zero(t, c.lost(), "locks lost")
+			})
+		})
+	}
+}
+
+// The first call after a follower has frozen has only 200 ms, whichever member it reaches.
+func TestCrowd_ShortDeadlines(t *testing.T) {
+	withCrowds(t, situation{}, func(t *testing.T, c *crowd) {
+		c.start(9, 100*ms, ttls[1])
+		tokens := make([]int64, len(c.clients))
+		for i, client := range c.clients {
+			var err error
+			tokens[i], err = client.Lock(fmt.Sprint(prefix, "detached/", i), ours, nil).Detach(t.Context(), time.Minute)
+			require.NoError(t, err)
+			for range i / 3 { // shifts the round-robin
+				require.NoError(t, client.Inspect(c.newName()).Err)
+			}
+		}
+		defer freeze(c.world, c.follower())()
+		for i, client := range c.clients {
+			ctx, cancel := context.WithTimeout(t.Context(), 200*ms)
+			var err error
+			switch name := fmt.Sprint(prefix, "detached/", i); i % 3 {
+			case 0:
+				_, err = client.Extend(ctx, name, tokens[i])
+			case 1:
+				_, err = c.locks[i].Detach(ctx, time.Minute)
+			case 2:
+				err = client.Release(ctx, name, tokens[i])
+			}
+			assert.NoError(t, err, "client %d", i)
+			cancel()
+		}
+	})
+}
+
+func TestCrowd_NoResendsAtAnyDistance(t *testing.T) {
+	for _, latency := range [][members]time.Duration{{30 * ms, 90 * ms, 90 * ms}, {0, 0, 60 * ms}, {0, 0, 300 * ms}, {200 * ms, 200 * ms, 200 * ms}} {
+		t.Run(fmt.Sprint(latency), func(t *testing.T) {
+			withCrowds(t, situation{latency: latency}, func(t *testing.T, c *crowd) {
+				c.start(4, 100*ms, ttls[0])
+				assert.Zero(t, c.work(10*time.Second).failed.Load(), "failed calls")
+				assert.Zero(t, c.resends(), "resends")
+				assert.Empty(t, c.complaints())
+			})
+		})
+	}
+}
+
+// A round of keepalives for many leases takes long, but each response is prompt.
+func TestManyLeases_ShareOneStream(t *testing.T) {
+	withCrowds(t, situation{passwordOnly: true}, func(t *testing.T, c *crowd) {
+		const leases = 400
+		c.start(1, 0, ttls[0])
+		rival := c.connectRival(bystanders, time.Minute)
+		ctx, cancel := context.WithCancel(t.Context())
+		var waiting sync.WaitGroup
+		defer waiting.Wait()
+		defer cancel()
+		for range leases { // with authentication, each wait has its own lease
+			name := c.newName()
+			require.NoError(t, rival.Lock(name, theirs, nil).Err)
+			waiting.Go(func() { c.clients[0].LockWait(ctx, name, ours, nil) })
+		}
+		time.Sleep(ttls[0])
+		c.virtual.take(c.virtual.sent)
+		time.Sleep(ttls[0])
+		sent := c.virtual.take(c.virtual.sent)
+		assert.InDelta(t, 3*leases, sent["LeaseKeepAlive"], leases/2)
+		assert.Zero(t, sent["Range"]+sent["Authenticate"])
+	})
+}
+
+// New takes one round trip to connect, one for the grant, and one to check the endpoints.
+func TestNew_DialsDuringTheGrant(t *testing.T) {
+	simnet.Run(t, func(t *testing.T) {
+		const roundTrip = 40 * ms
+		cluster := newVirtualCluster(t, situation{latency: [members]time.Duration{roundTrip, roundTrip, roundTrip}})
+		began := time.Now()
+		client, err := locker.New(cluster.endpoints(subjects), 5, 15, t.Context())
+		require.NoError(t, err)
+		defer client.Close()
+		require.Less(t, time.Since(began), 3*roundTrip+roundTrip/2)
+	})
+}
