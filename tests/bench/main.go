@@ -21,10 +21,12 @@ import (
 )
 
 var (
-	ctx   = context.Background()
-	etcd  clientv3.Config // used by all clients
-	quick = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
-	only  = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas or command")
+	ctx    = context.Background()
+	etcd   clientv3.Config // used by all clients
+	quick  = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
+	only   = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas, command or degraded")
+	rows   = flag.String("rows", "", "in the table degraded, print only the clusters that match this `regexp`")
+	server = flag.String("etcd", "", "in the table degraded, run this etcd `binary` instead of the built-in one")
 )
 
 func main() {
@@ -39,7 +41,7 @@ func main() {
 	}{
 		{"pairs", pairs}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing}, {"command", command},
 		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"clients", sizes(300, waitingClients)},
-		{"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)},
+		{"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)}, {"degraded", degraded},
 	} {
 		if *only == "" || *only == table.name {
 			fmt.Println()
