@@ -49,8 +49,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Client {{ $labels.client }} on {{ $labels.instance }} is resending (hedging) more than 10% of its requests.
-          description: An etcd member is slow or unresponsive.
+          summary: Client {{ $labels.client }} on {{ $labels.instance }} is resending more than 10% of its requests.
+          description: etcd members keep failing, or etcd keeps electing new leaders.
 
       - alert: LockerStreamsMove
         expr: increase(locker_streams_moved_total[5m]) > 0
