@@ -80,8 +80,8 @@ func (c *crowd) resends() (n int64) {
 // logins returns the number of logins since the last call.
 func (c *crowd) logins() int { return c.virtual.take(c.virtual.sent)["Authenticate"] }
 
-// slowLogins makes the members share one core, and each login take d of it. A small crowd then loads
-// the cluster as much as a large one does in reality.
+// slowLogins makes the members share one core, and each login take d of it. A small crowd then
+// loads the cluster as much as a large one does in reality.
 func (c *crowd) slowLogins(d time.Duration) {
 	core := make(chan struct{}, 1)
 	for _, m := range c.virtual.members {

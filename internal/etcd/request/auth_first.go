@@ -49,9 +49,9 @@ func (k invokingKV) Range(ctx context.Context, r *pb.RangeRequest, opts ...grpc.
 
 type firstLoginKey struct{}
 
-// KeepFirstLogin returns a context for the configuration of one etcd client. [LogIn] stores its auth
-// token there, and the Conn for that etcd client reuses it instead of logging in again for its first
-// stream.
+// KeepFirstLogin returns a context for the configuration of one etcd client. [LogIn] stores its
+// auth token there, and the Conn for that etcd client reuses it instead of logging in again for its
+// first stream.
 func KeepFirstLogin(ctx context.Context) context.Context {
 	return context.WithValue(ctx, firstLoginKey{}, new(atomic.Pointer[authToken]))
 }

@@ -52,8 +52,8 @@ func TestShareAuthToken_SlowLogin(t *testing.T) {
 	})
 }
 
-// The auth token expires, and one member hangs. Whichever member the login reaches, a lease with the
-// default TTL survives, and the other members check the password at most twice.
+// The auth token expires, and one member hangs. Whichever member the login reaches, a lease with
+// the default TTL survives, and the other members check the password at most twice.
 func TestLogin_UnresponsiveMember(t *testing.T) {
 	for what, interceptors := range map[string][]grpc.UnaryClientInterceptor{"ShareAuthToken": {ShareAuthToken}, "another configuration": nil} {
 		for shift := range 3 {

@@ -16,8 +16,8 @@ import (
 var NoRecvLimit = grpc.MaxCallRecvMsgSize(math.MaxInt32)
 
 // A kvClient checks each transaction's response against the cluster's identity and history, and
-// converts gRPC errors with [Error]. Like the other clients in this file, it uses the current route,
-// and implements only the methods that locker needs.
+// converts gRPC errors with [Error]. Like the other clients in this file, it uses the current
+// route, and implements only the methods that locker needs.
 type kvClient struct {
 	pb.KVClient
 	conn *Conn

@@ -18,8 +18,8 @@ import (
 // A comparison finds out why a request is overdue. It sends each member a probe, which is a
 // linearizable read of one key, and compares the response times:
 //
-//   - If all members respond at about the same time, however slowly, the cluster is slow. The client
-//     waits longer before it calls the next request overdue.
+//   - If all members respond at about the same time, however slowly, the cluster is slow. The
+//     client waits longer before it calls the next request overdue.
 //   - If one is silent well after another has responded, it is bad. The client opens a new
 //     connection to each endpoint, and pins the route to the first one that responds.
 //   - If none responds, etcd has no quorum or the client's connections are dead. The client tries

@@ -156,8 +156,8 @@ func TestRoute_HealthyClusterPaysNothing(t *testing.T) {
 	}
 }
 
-// The client avoids a member that is much farther away than the others, but lets its requests to that
-// member finish.
+// The client avoids a member that is much farther away than the others, but lets its requests to
+// that member finish.
 func TestRoute_DistantMember(t *testing.T) {
 	withRig(t, "0 1 2", func(r *rig) { r.delay[2].Store(int64(300 * ms)) }, func(t *testing.T, r *rig) {
 		r.write(6, 5*time.Second)

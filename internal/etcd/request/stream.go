@@ -45,8 +45,8 @@ func (o *Opener[T]) init(c *Conn, open func(context.Context, *Route) (T, error))
 	o.conn, o.kind, o.open = c, streamLogin, open
 }
 
-// Open opens a stream on the current route. ctx bounds only the opening: the stream stays open until
-// life is done or the caller calls Cancel.
+// Open opens a stream on the current route. ctx bounds only the opening: the stream stays open
+// until life is done or the caller calls Cancel.
 func (o *Opener[T]) Open(ctx, life context.Context) (*Stream[T], error) {
 	began := time.Now()
 	for o.conn.LogsInPerStream() {

@@ -44,8 +44,8 @@ type Watchdog struct {
 }
 
 // Expect starts a Watchdog, which the caller must stop when the response arrives. If the message
-// should be resent, the Watchdog calls resend once, from another goroutine. resend must not block or
-// call Stop. Its argument reports whether the backstop was the reason.
+// should be resent, the Watchdog calls resend once, from another goroutine. resend must not block
+// or call Stop. Its argument reports whether the backstop was the reason.
 //
 // Expect starts no goroutine until the message is overdue.
 func (c *Conn) Expect(e Expectation, resend func(backstop bool)) *Watchdog {
