@@ -11,6 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
@@ -78,7 +80,7 @@ func TestRequireLeader(t *testing.T) {
 		brief, cancel := context.WithTimeout(ctx, 500*time.Millisecond)
 		defer cancel()
 		_, err = c.follower.kv.Range(brief, read)
-		require.ErrorContains(t, err, "context deadline exceeded")
+		require.Equal(t, codes.DeadlineExceeded, status.Code(err))
 	})
 }
 
