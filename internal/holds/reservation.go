@@ -82,14 +82,6 @@ func (r Reservation) Report(o Obstacle) {
 	}
 }
 
-// stored returns o in the form that a record stores, which is nil for the zero Obstacle.
-func stored(o Obstacle) *Obstacle {
-	if o == (Obstacle{}) {
-		return nil
-	}
-	return new(o)
-}
-
 // NotQueued takes the place of a queue entry's revision when the client has no entry.
 const NotQueued = math.MaxInt64
 
@@ -138,8 +130,13 @@ func (r Reservation) YieldTo(o Obstacle) {
 // settleLocked moves name to the state Free or Held, and completes its [Attempt] with o.
 func (t *Table) settleLocked(name string, to State, o Obstacle) {
 	r := t.records[name]
-	r.state, r.obstacle = to, stored(o)
 	r.endAttempt(o)
+	if to == Free && !r.waiters.empty() { // the waiters remember what they have been waiting for
+		earlier := r.currentObstacle()
+		earlier.Taken, earlier.Behind = earlier.Taken || r.state == Held, true
+		o = o.Or(earlier.Past())
+	}
+	r.state, r.obstacle = to, stored(o)
 	if to == Free {
 		r.token = 0
 		r.use(nil)

@@ -1,0 +1,65 @@
+package holds
+
+import "time"
+
+// An Obstacle describes what is keeping this client's goroutines from acquiring a lock.
+//
+// For a round trip or two after a holder has released the lock, the client doesn't know whether
+// someone else has it. The Obstacle is then a past one: Taken is false, and Cleared is set.
+type Obstacle struct {
+	Taken   bool      // someone else holds the lock
+	Holder  string    // the holder's value, or "" if unknown
+	Behind  bool      // Holder may be stale or missing, because the client isn't watching the holder's key
+	Cleared time.Time // when Taken stopped being true; zero if it still is, or never was
+	Err     error     // etcd's last error, if it hasn't responded since; never set by the Table
+}
+
+// HeldBy returns the [Obstacle] for a lock that is held with the given value.
+func HeldBy(value string) Obstacle { return Obstacle{Taken: true, Holder: value} }
+
+// Exists reports whether o is a current or a past obstacle.
+func (o Obstacle) Exists() bool { return o.Taken || !o.Cleared.IsZero() }
+
+// Past returns o as an obstacle that has been cleared.
+func (o Obstacle) Past() Obstacle {
+	if o.Taken {
+		o.Taken, o.Cleared = false, time.Now()
+	}
+	return o
+}
+
+// Or returns o if it exists, and otherwise the obstacle from an earlier step of the same call.
+func (o Obstacle) Or(earlier Obstacle) Obstacle {
+	if o.Exists() {
+		return o
+	}
+	earlier.Err = o.Err
+	return earlier
+}
+
+// Met returns o, unless it was cleared before w began to wait.
+func (w *Waiter) Met(o Obstacle) Obstacle {
+	if !o.Taken && o.Cleared.Before(w.called) {
+		return Obstacle{}
+	}
+	return o
+}
+
+// currentObstacle returns the obstacle for the name's waiters.
+func (r *record) currentObstacle() Obstacle {
+	switch {
+	case r.hold != nil:
+		return HeldBy(r.hold.value)
+	case r.obstacle != nil:
+		return *r.obstacle
+	}
+	return Obstacle{}
+}
+
+// stored returns o in the form that a record stores, which is nil for the zero Obstacle.
+func stored(o Obstacle) *Obstacle {
+	if o == (Obstacle{}) {
+		return nil
+	}
+	return new(o)
+}
