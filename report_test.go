@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
@@ -378,7 +379,7 @@ var acquirers = map[string]func(context.Context, locker.Client) locker.Report{
 }
 
 func TestContended(t *testing.T) {
-	for _, pair := range [][2]string{{"lock", "lock"}, {"slot", "slot"}, {"reader", "writer"}, {"writer", "writer"}, {"writer", "reader"}} {
+	for _, pair := range conflicts {
 		hold, wait := acquirers[pair[0]], acquirers[pair[1]]
 		for _, local := range []bool{false, true} {
 			for _, early := range []bool{false, true} {
@@ -484,6 +485,28 @@ func TestContended_DuringOutage(t *testing.T) {
 				start(func() locker.Report { return acquirers[waiter](t.Context(), other) })
 				time.Sleep(time.Second)
 				require.True(t, isClosed(contended))
+			})
+		})
+	}
+}
+
+// Rejections that last less than a minute don't stop the watch, however often they recur.
+func TestContended_BriefRejections(t *testing.T) {
+	for _, pair := range conflicts {
+		t.Run(pair[1]+" behind "+pair[0], func(t *testing.T) {
+			behindProxy(t, func(t *testing.T, p *proxy) {
+				p.ttl = 600
+				contended := must(t, acquirers[pair[0]](t.Context(), p.newClient(t))).Contended()
+				for range 2 {
+					time.Sleep(2 * time.Minute)
+					p.reject(codes.PermissionDenied)
+					time.Sleep(20 * time.Second)
+					p.reject(codes.OK)
+				}
+				require.False(t, isClosed(contended))
+				go acquirers[pair[1]](t.Context(), p.newClient(t))
+				time.Sleep(10 * time.Second)
+				require.True(t, isClosed(contended), p.logged())
 			})
 		})
 	}

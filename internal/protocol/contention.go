@@ -14,16 +14,18 @@ import (
 )
 
 // Contended returns a channel that is closed once another caller is waiting for h's lock. The first
-// call starts a watch, which lasts until there is a waiter or h ends.
+// call starts a watch, which lasts until there is a waiter, h ends, or a [Retrier] gives up.
 func (c *Client) Contended(h *holds.Hold) <-chan struct{} {
 	return c.names.Contended(h, func(outer context.Context) bool {
 		ctx, found := context.WithCancel(outer)
 		defer found()
-		watch := c.watchQueue
-		if name, ok := keys.RWLockOf(h.Name); ok && strings.HasPrefix(h.Name, keys.Readers(name)) {
-			watch = c.watchDoor
-		}
-		err := c.NewRetrier(h.Name).repeat(ctx, func() error { return watch(ctx, h, found) })
+		retrier := c.NewRetrier(h.Name)
+		err := retrier.repeat(ctx, func() error {
+			if name, ok := keys.RWLockOf(h.Name); ok && strings.HasPrefix(h.Name, keys.Readers(name)) {
+				return c.watchDoor(ctx, name, found)
+			}
+			return c.watchQueue(ctx, h, retrier, found)
+		})
 		if ctx.Err() == nil && !c.Closed() {
 			c.log.Warn("locker: cannot watch for waiters; Contended will miss other clients", "key", h.Name, "cause", err)
 		}
@@ -31,10 +33,9 @@ func (c *Client) Contended(h *holds.Hold) <-chan struct{} {
 	})
 }
 
-// watchDoor calls found when a writer has acquired the door, and is therefore waiting for the
-// reader h. All the readers of a client share one watch.
-func (c *Client) watchDoor(ctx context.Context, h *holds.Hold, found func()) error {
-	name, _ := keys.RWLockOf(h.Name)
+// watchDoor calls found when a writer has acquired a read-write lock's door, and is therefore
+// waiting for its readers. All the readers of a client share one watch.
+func (c *Client) watchDoor(ctx context.Context, name string, found func()) error {
 	following, leave := c.Follow(keys.Door(name), func(door *mvccpb.KeyValue) {
 		if keys.Writes(door) {
 			found()
@@ -50,7 +51,7 @@ func (c *Client) watchDoor(ctx context.Context, h *holds.Hold, found func()) err
 }
 
 // watchQueue calls found when the queue has an entry for a client that could be given h's lock.
-func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, found func()) error {
+func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier, found func()) error {
 	queue := keys.QueueOf(h.Name)
 	prefix := queue + keys.QueueInfix
 	waits := func(entry *mvccpb.KeyValue) bool {
@@ -71,6 +72,7 @@ func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, found func()) er
 			if r.Err != nil {
 				return r.Err
 			}
+			retrier.Accepted()
 			page := r.Value.Responses[0].GetResponseRange()
 			if slices.ContainsFunc(page.Kvs, waits) {
 				found()
