@@ -20,7 +20,8 @@ import (
 // Afterward the Report no longer holds the lock: [Report.Done] is closed, [Report.Cause] returns an
 // error that matches [ErrReleased], and [Report.Unlock] returns [ErrNotHeld]. A [Client.Do] or
 // [Client.DoAll] callback may detach a lock that it gets from [ReportFromContext]. Doing so cancels
-// the callback's context, but doesn't make the call fail.
+// the callback's context, but doesn't make the call fail. If ctx is that context, only its deadline
+// applies to Detach from then on. [Report.Token] is no longer valid.
 //
 // A detached lock has weaker guarantees than an ordinary one:
 //
@@ -28,13 +29,15 @@ import (
 //     time that Extend returns, and protect your data with the fencing token.
 //   - Neither a crash nor [Client.Close] releases it.
 //   - It can last longer than ttl, which is rounded up to whole seconds and to etcd's minimum (2 s
-//     by default). Every etcd leader election restarts the TTL.
+//     by default). Unless etcd has lease checkpoints enabled, every leader election or restart of
+//     etcd restarts the TTL.
 //   - The token is not a secret. Tokens are easy to guess, and [Client.Holder] returns them.
 //
-// ttl must be positive and at most a year. Only plain locks can be detached, not semaphore slots,
-// partitions, read-write locks, or the locks held by [Client.Once] and [Client.Schedule]. If an
-// argument is invalid or the lock is of another kind, Detach returns an error and the lock stays
-// held.
+// ttl must be positive and at most a year. Unlike the TTL of [New], it is not a number of seconds,
+// so Detach logs a warning if it is under 100 ms. Only plain locks can be detached, not semaphore
+// slots, partitions, read-write locks, or the locks held by [Client.Once] and [Client.Schedule]. If
+// an argument is invalid or the lock is of another kind, Detach returns an error and the lock stays
+// held, so defer Report.Unlock as usual.
 //
 // After any other error, including a canceled context, the Report no longer holds the lock, and the
 // client releases it in the background, even if etcd did detach it. If the process dies first, or
@@ -48,13 +51,19 @@ func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err
 	if err := checkDetach(ctx, h, ttl); err != nil {
 		return 0, wrap("detach lock", name, err)
 	}
+	if ttl < suspiciousTTL {
+		c.core.Log().Warn("locker: the TTL passed to Detach is a time.Duration, which counts nanoseconds; multiply it by time.Second", "name", name, "ttl", ttl)
+	}
 	began := time.Now()
 	token, err = c.core.Detach(ctx, h, ttl)
-	if !protocol.CanceledByDetach(ctx) {
-		err = Client{client: c}.withErrOf(ctx, began, err)
-	}
-	return token, wrap("detach lock", name, err)
+	ctx, cancel := protocol.DespiteDetach(ctx)
+	defer cancel()
+	return token, wrap("detach lock", name, Client{client: c}.withErrOf(ctx, began, err))
 }
+
+// suspiciousTTL is the TTL below which Detach was probably given a number without a unit. It covers
+// any number of seconds, and a day in milliseconds.
+const suspiciousTTL = 100 * time.Millisecond
 
 func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
 	const plainOnly = "only plain locks can be detached, not "
@@ -76,8 +85,9 @@ func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
 }
 
 // Extend restarts the TTL of a lock that was detached with [Report.Detach], by this client or any
-// other. The fencing token does not change. Unless someone releases it, the lock is guaranteed to
-// stay held until the returned time, which is by the local clock and includes a safety margin of a
+// other. Neither the TTL nor the fencing token changes. The lock stays held until the returned
+// time, unless someone releases it or a paused etcd leader revokes its lease; see Limitations in
+// the package documentation. That time is by the local clock, and includes a safety margin of a
 // tenth of the TTL (at least 200 ms).
 //
 // Extend returns [ErrLost], and changes nothing, if the lock has expired, was released, has a
@@ -93,7 +103,8 @@ func (c Client) Extend(ctx context.Context, name string, token int64) (until tim
 }
 
 // Release releases a lock that was detached with [Report.Detach], by this client or any other, and
-// hands it to the first waiter. To release an ordinary lock, use [Report.Unlock].
+// hands it to the first waiter. To release an ordinary lock, use [Report.Unlock]. Unlike Unlock,
+// Release does nothing if ctx is already done, so use [context.WithoutCancel] in cleanup code.
 //
 // Release returns [ErrLost], and changes nothing, if the lock has expired, was released, has a
 // different token, or is not detached. After any other error, such as [ErrNoAnswer], the lock may

@@ -221,6 +221,59 @@ func TestDetach_InCallback(t *testing.T) {
 	})
 }
 
+// The deadline of a callback's context still applies after Detach has canceled that context.
+func TestDetach_DeadlineInCallback(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		require.NoError(t, c.DoAll(t.Context(), []string{"a", "b"}, "v", func(ctx context.Context, _ []int64) error {
+			server.Freeze()
+			defer server.Thaw()
+			began := time.Now()
+			ctx, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
+			defer cancel()
+			_, err := locker.ReportFromContext(ctx, "a").Detach(ctx, time.Hour)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+			require.ErrorIs(t, err, locker.ErrNoAnswer)
+			require.NotErrorIs(t, err, context.Canceled)
+			require.Equal(t, 200*time.Millisecond, time.Since(began))
+			return nil
+		}))
+		time.Sleep(time.Second)
+		require.Zero(t, tokenOf(t, c, "a"), "a failed Detach releases the lock")
+	})
+}
+
+func TestDetach_WarnsAboutATTLWithoutAUnit(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		c := p.newClient(t)
+		mustDetach(t, c, "a", 500*time.Millisecond)
+		require.Empty(t, p.logged())
+		token := mustDetach(t, c, "b", 300)
+		require.Contains(t, p.logged(), "nanoseconds")
+		require.Contains(t, p.logged(), "ttl=300ns")
+		require.Equal(t, token, tokenOf(t, c, "b"))
+	})
+}
+
+// The recipes show how an owner gets its token back.
+func TestDetach_TokenFromHolder(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		client, ctx, name := server.NewClient(), t.Context(), "a"
+		tokenFor := func(user string) (token int64, ok bool) {
+			holder, err := client.Holder(ctx, name)
+			if err != nil || holder.Value != user {
+				return 0, false
+			}
+			return holder.Token, true
+		}
+		mustDetach(t, server.NewClient(), name, time.Hour)
+		_, ok := tokenFor("someone else")
+		require.False(t, ok)
+		token, _ := tokenFor("detached")
+		require.NoError(t, client.Release(ctx, name, token))
+	})
+}
+
 func TestExtend(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		token := mustDetach(t, server.NewClient(locker.WithPrefix("app/")), "a", time.Minute)

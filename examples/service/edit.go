@@ -32,7 +32,7 @@ func (s *shop) beginEdit(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "missing header "+userHeader, http.StatusBadRequest)
 		return
 	}
-	token, ok, err := acquireDetached(ctx, s.locks, name, user)
+	token, ok, err := acquireDetached(ctx, s.locks, name, user, editTTL)
 	switch {
 	case errors.Is(err, locker.ErrInvalidName), errors.Is(err, locker.ErrInvalidValue):
 		http.Error(w, err.Error(), http.StatusBadRequest)
@@ -50,13 +50,14 @@ func (s *shop) beginEdit(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// acquireDetached acquires a lock for editTTL. ok is false if the lock is already held.
-func acquireDetached(ctx context.Context, client locker.Client, name, user string) (token int64, ok bool, err error) {
+// acquireDetached acquires a lock that expires after ttl. ok is false if the lock is already held.
+func acquireDetached(ctx context.Context, client locker.Client, name, user string, ttl time.Duration) (token int64, ok bool, err error) {
 	report := client.TryLock(ctx, name, user)
 	if report.Msg != locker.Success {
 		return 0, false, report.Err // nil if the lock is already held
 	}
-	token, err = report.Detach(ctx, editTTL)
+	defer report.Unlock() // in case Detach rejects the TTL; does nothing once the lock is detached
+	token, err = report.Detach(ctx, ttl)
 	return token, err == nil, err
 }
 

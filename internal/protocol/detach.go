@@ -32,10 +32,12 @@ var (
 // is released in the background.
 //
 // Detach ends h before it sends any request, because from then on the client's own lease no longer
-// determines how long the lock lasts. That cancels the contexts derived from h, so Detach ignores a
-// cancellation whose cause is ErrDetached.
+// determines how long the lock lasts. That cancels the contexts derived from h, which may include
+// ctx; see [DespiteDetach].
 func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (token int64, err error) {
-	if ctx.Err() != nil && !CanceledByDetach(ctx) && h.Held() {
+	ctx, cancel := DespiteDetach(ctx)
+	defer cancel()
+	if ctx.Err() != nil && h.Held() {
 		c.UnlockLater(h)
 		return 0, context.Cause(ctx)
 	}
@@ -67,23 +69,32 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	if !started { // the client is closing, and will revoke the lease
 		g.Yield()
 	}
-	for canceled := ctx.Done(); ; canceled = nil {
+	for {
 		select {
 		case m := <-moves:
 			return m.token, m.err
 		case <-calling.Done():
 			return 0, context.Cause(calling)
-		case <-canceled:
-			if !CanceledByDetach(ctx) {
-				return 0, context.Cause(ctx)
-			}
+		case <-ctx.Done():
+		}
+		ctx, cancel = DespiteDetach(ctx)
+		defer cancel()
+		if ctx.Err() != nil {
+			return 0, context.Cause(ctx)
 		}
 	}
 }
 
-// CanceledByDetach reports whether ctx was canceled only because its lock was detached.
-func CanceledByDetach(ctx context.Context) bool {
-	return errors.Is(context.Cause(ctx), holds.ErrDetached)
+// DespiteDetach returns ctx, unless it was canceled only because its lock was detached. In that
+// case it returns a new context with the same deadline.
+func DespiteDetach(ctx context.Context) (context.Context, context.CancelFunc) {
+	if !errors.Is(context.Cause(ctx), holds.ErrDetached) {
+		return ctx, func() {}
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		return context.WithDeadline(context.WithoutCancel(ctx), deadline)
+	}
+	return context.WithoutCancel(ctx), func() {}
 }
 
 // moveToNewLease grants the lease of a detached lock and attaches the key to it. After an error,

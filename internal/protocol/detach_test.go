@@ -142,6 +142,24 @@ func TestDetach_UndoneAfterLongOutage(t *testing.T) {
 	})
 }
 
+// etcd has moved the key, but Detach fails, and so does the first revocation of the new lease.
+func TestDetach_UndoIsRetried(t *testing.T) {
+	run(t, func(t *testing.T, etcd *server) {
+		a := etcd.newClient("a")
+		h := a.mustLock("lock")
+		attempts := a.holdAll(puts("lock"))
+		result := inBackground(func() error { _, err := a.Detach(t.Context(), h, time.Hour); return err })
+		attempts[0].deliver()
+		a.rejectRevocations.Store(true)
+		require.ErrorIs(t, <-result, errNoAnswer)
+		time.Sleep(3 * timeout)
+		require.NotNil(t, etcd.get("lock"))
+		a.rejectRevocations.Store(false)
+		time.Sleep(timeout)
+		require.Nil(t, etcd.get("lock"))
+	})
+}
+
 // A handoff that etcd receives late must not affect the next holder, and one whose response is lost
 // counts as a success.
 func TestRelease_LateHandoff(t *testing.T) {
