@@ -226,14 +226,21 @@ const (
 //
 // Changing the schedule does not trigger a run: the new schedule's ticks count from the moment it
 // is deployed. A tick of the old schedule that was already due still runs. So does a tick that
-// moved earlier by less than an hour, if the deploy falls between its new and its old time.
+// moved earlier by less than half the interval, if the deploy falls between its new and its old
+// time.
+//
+// During a canary or a slow rollout, the ticks of both schedules run. Each replica checks the job
+// record at least every 15 minutes, and corrects what the other schedule left there. Until then, a
+// replica that starts takes the difference for a schedule change: it may run a tick of the other
+// schedule, or skip one of its own that passed while no replica with its schedule was running.
 //
 // Schedule needs the full job record to detect a change; without it, deploying a new schedule may
 // trigger one run. The record is incomplete if the etcd user has permission for only the keys NAME
 // and NAME/.once, or if only older versions of this package have run the job.
 //
-// To add jitter, have Next add a random delay that is shorter than the interval. The replicas agree
-// on the tick in the job record, which runs even if the schedule changes before then.
+// To add jitter, have Next add a random delay. The replicas agree on the tick in the job record,
+// which may run even if the schedule changes before then. Keep the delay under a third of the
+// shortest interval, or a deploy may confuse it with a schedule change and skip a tick.
 //
 // # Time zones and clock skew
 //
@@ -293,6 +300,8 @@ func (j *job) loop(ctx context.Context, next func(time.Time) time.Time) error {
 		case err == nil:
 			j.retrier.Accepted()
 			late = false
+		case j.skipReview():
+			pause = 0
 		case !j.shouldRetry(err):
 			return err
 		case !late:
@@ -301,6 +310,13 @@ func (j *job) loop(ctx context.Context, next func(time.Time) time.Time) error {
 		}
 		j.core.Sleep(ctx, pause)
 	}
+}
+
+// skipReview reports whether an error can be ignored because no tick is due, and if so postpones the
+// review of the record that failed.
+func (j *job) skipReview() (skipped bool) {
+	j.replica, skipped = j.replica.SkipReview(wallClock())
+	return skipped
 }
 
 // shouldRetry reports whether the job continues after an error.

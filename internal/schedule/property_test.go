@@ -1,12 +1,9 @@
 package schedule
 
 import (
-	"cmp"
 	"flag"
 	"fmt"
 	"math/rand/v2"
-	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -15,25 +12,28 @@ import (
 
 var seeds = flag.Uint64("seeds", 100, "`number` of random histories")
 
-// TestProperties runs a job through random schedules, deploys, outages and failures, and checks:
+// TestProperties runs a job through random schedules, deploys, canaries, rollbacks, outages and
+// failures, and checks, in order of priority:
 //
-//   - No due tick is lost: once the job is healthy, a run has covered every tick that has passed.
+//   - No due tick of the deployed schedule is lost.
 //   - No tick runs again after it has completed.
 //   - Every run has a due tick that no earlier run has covered, so a deploy alone runs nothing.
 //   - The record accurately reflects successes and failures.
+//
+// The exceptions are the documented ones; see [world.restart].
 func TestProperties(t *testing.T) {
-	runs := 0
 	for seed := range *seeds {
-		w := &world{T: t, seed: seed, rand: rand.New(rand.NewPCG(seed, 0)), now: epoch.Add(time.Duration(seed) * 7 * time.Minute)}
-		w.deploy(w.randomTimetable())
-		w.advance(time.Second)
-		for range 30 {
-			w.disturb()
-		}
-		runs += w.runs
-	}
-	if runs < 10*int(*seeds) {
-		t.Errorf("only %d runs", runs)
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			w := &world{T: t, rand: rand.New(rand.NewPCG(seed, 0)), now: epoch.Add(time.Duration(seed) * 7 * time.Minute)}
+			w.deploy(w.randomTimetable())
+			w.advance(time.Second)
+			for range 30 {
+				w.disturb()
+			}
+			if w.runs == 0 {
+				t.Error("the job never ran")
+			}
+		})
 	}
 }
 
@@ -44,34 +44,12 @@ type timetable struct {
 	kind                 string // how the delay is chosen: "fixed", "per process" or "per call"
 }
 
+func (s timetable) String() string {
+	return fmt.Sprintf("every %v at %v, delay %v %s", s.period, s.phase, s.delay, s.kind)
+}
+
 func (s timetable) base(t time.Time) time.Time {
 	return t.Add(-s.phase).Truncate(s.period).Add(s.period + s.phase)
-}
-
-// A duty is a base tick that no run has covered yet.
-type duty struct {
-	from, due time.Time // it may run at from, and is certainly due at due
-	optional  bool      // the schedule changed around that time, so it may be skipped
-}
-
-// A world is a job, its replicas, and the ticks that they owe.
-type world struct {
-	*testing.T
-	seed uint64
-	rand *rand.Rand
-	log  []string
-
-	now       time.Time
-	store     store
-	timetable timetable
-	replicas  []Replica
-	outcome   keys.Outcome // the outcome of runs that start now
-
-	duties    []duty
-	counted   time.Time // the timetable's ticks up to this time were added to duties
-	completed time.Time // the latest completed tick
-	succeeded time.Time // the latest successful tick
-	runs      int
 }
 
 func (w *world) upTo(d time.Duration) time.Duration {
@@ -79,169 +57,110 @@ func (w *world) upTo(d time.Duration) time.Duration {
 }
 
 func (w *world) randomTimetable() timetable {
-	s := timetable{period: []time.Duration{time.Hour, 6 * time.Hour, 24 * time.Hour, 168 * time.Hour}[w.rand.IntN(4)]}
+	s := timetable{period: []time.Duration{time.Hour, 3 * time.Hour, 6 * time.Hour, 24 * time.Hour}[w.rand.IntN(4)]}
 	s.phase = w.upTo(s.period).Truncate(time.Minute)
-	switch w.rand.IntN(6) {
+	switch w.rand.IntN(8) {
 	case 0:
 		s.kind, s.delay = "fixed", w.upTo(s.period/2)
 	case 1:
-		s.kind, s.delay = "per process", min(s.period/2, time.Hour)-time.Second
+		s.kind, s.delay = "per process", s.period/2-time.Second
 	case 2:
 		s.kind, s.delay = "per call", s.period-time.Second
+	case 3:
+		s.kind, s.delay = "per call", s.period/4
 	}
 	return s
 }
 
 // disturb applies one random event, and lets some time pass.
 func (w *world) disturb() {
-	switch w.rand.IntN(8) {
+	switch s := w.timetable; w.rand.IntN(14) {
 	case 0:
 		w.deploy(w.randomTimetable())
-	case 1, 2, 3:
-		w.advance(min(w.upTo(2*w.timetable.period), w.timetable.base(w.now).Sub(w.now)+w.upTo(w.timetable.delay)))
-		w.deploy(w.timetable) // often between two draws of the jitter
-	case 4:
+	case 1, 2:
+		w.advance(min(w.upTo(2*s.period), s.base(w.now).Sub(w.now)+w.upTo(s.delay)))
+		w.deploy(s) // often between two draws of the jitter
+	case 3:
 		w.note("outage")
-		w.replicas = nil
-		w.advance(w.upTo(3 * w.timetable.period))
+		w.stop(s)
+		w.advance(w.upTo(3 * s.period))
 		if w.rand.IntN(2) == 0 {
-			w.deploy(w.randomTimetable())
-		} else {
-			w.deploy(w.timetable)
+			s = w.randomTimetable()
 		}
-	case 5:
+		w.deploy(s)
+	case 4:
 		w.outcome = []keys.Outcome{keys.Failed, keys.Failed, keys.Panicked, interrupted}[w.rand.IntN(4)]
 		w.note("from now on, runs end as %s", w.outcome)
+	case 5, 6:
+		w.awaitRun()
+		w.deploy(s)
+	case 7:
+		w.canary()
+	case 8: // the next tick comes before anyone has corrected the record
+		w.advance(max(0, s.base(w.now).Sub(w.now)-w.upTo(reviewInterval)))
+		w.canary()
+		w.awaitRun()
+		w.deploy(s)
+	case 9:
+		w.rollOut(w.randomTimetable())
+	case 10:
+		w.awaitRun()
+		w.rollOut(w.randomTimetable())
+	case 11:
+		w.note("roll back")
+		w.rollOut(w.previous)
 	default:
-		w.outcome = ""
+		w.outcome, w.healthy = "", w.now
 		w.note("from now on, runs succeed")
-		healthy := w.now
-		w.advance(maxBackoff + time.Minute)
-		for _, d := range w.duties {
-			if !d.optional && d.due.Before(healthy) {
-				w.fail("the tick %v was lost", d.from)
-			}
-		}
 	}
-	w.advance(time.Second + w.upTo(min(w.timetable.period, 24*time.Hour)))
+	w.advance(time.Second + w.upTo(w.timetable.period))
 }
 
-// interrupted is the outcome of a run whose replica shuts down, which records nothing.
-const interrupted keys.Outcome = "interrupted"
+// canary runs replicas with another schedule for a while.
+func (w *world) canary() {
+	s, began := w.randomTimetable(), w.now
+	if s == w.timetable {
+		return
+	}
+	w.note("canary %v", s)
+	w.start(s)
+	w.advance(w.rolloutTime())
+	w.note("the canary is rolled back")
+	w.retire(s, began)
+}
 
-// deploy replaces all replicas.
+// rollOut changes the schedule, and stops the old replicas some time after the new ones have
+// started.
+func (w *world) rollOut(s timetable) {
+	old, began := w.timetable, w.now
+	if s == old || s.period == 0 {
+		return
+	}
+	w.note("roll out %v", s)
+	w.start(s)
+	w.advance(w.rolloutTime())
+	w.note("the rollout is complete")
+	w.retire(old, began)
+	w.change(s)
+}
+
+func (w *world) rolloutTime() time.Duration {
+	return time.Second + w.upTo([]time.Duration{5 * time.Minute, 2 * time.Hour}[w.rand.IntN(2)])
+}
+
+// deploy replaces all replicas at once.
 func (w *world) deploy(s timetable) {
-	w.note("deploy %+v", s)
-	if old := w.timetable; s != old {
-		for i, d := range w.duties {
-			w.duties[i].optional = d.optional || !d.due.Before(w.now)
-		}
-		// The old schedule's next tick may still run if it can be mistaken for jitter.
-		if old.period > 0 && (s.kind == "per call" || old.base(w.now).Sub(w.now) < maxShift) {
-			w.duties = append(w.duties, duty{old.base(w.now), old.base(w.now).Add(old.delay), true})
-		}
-		// The same goes for a base tick of the new schedule that is still being delayed.
-		if last := s.base(w.now).Add(-s.period); old.period > 0 && last.Add(s.delay).After(w.now) {
-			w.duties = append(w.duties, duty{w.now.Add(1), last.Add(s.delay), true})
-		}
-		w.timetable, w.counted = s, w.now
-	}
-	w.replicas = nil
-	for range 1 + w.rand.IntN(3) {
-		own := w.upTo(s.delay)
-		w.replicas = append(w.replicas, New(func(t time.Time) time.Time {
-			switch s.kind {
-			case "per process":
-				return s.base(t).Add(own)
-			case "per call":
-				return s.base(t).Add(w.upTo(s.delay))
-			}
-			return s.base(t).Add(s.delay)
-		}, w.now))
+	w.note("deploy %v", s)
+	w.stop(w.timetable)
+	w.start(s)
+	if s != w.timetable {
+		w.change(s)
 	}
 }
 
-// advance lets the replicas work for a while.
-func (w *world) advance(d time.Duration) {
-	for end := w.now.Add(d); ; {
-		for b := w.timetable.base(w.counted); !b.After(w.now); b = w.timetable.base(b) {
-			w.duties, w.counted = append(w.duties, duty{from: b, due: b.Add(w.timetable.delay)}), b
-		}
-		if !w.now.Before(end) {
-			return
-		}
-		wake := end
-		for _, i := range w.rand.Perm(len(w.replicas)) {
-			if until := w.step(&w.replicas[i]); until.Before(wake) {
-				wake = until
-			}
-		}
-		w.now = wake
+// awaitRun advances to the middle of the next run.
+func (w *world) awaitRun() {
+	for end := w.now.Add(2 * w.timetable.period); w.running == nil && w.now.Before(end); {
+		w.advance(runTime / 2)
 	}
-}
-
-// step lets a replica act as Schedule does, and returns when it wants to decide again.
-func (w *world) step(r *Replica) time.Time {
-	d := w.store.decide(r, w.now)
-	switch d.Action {
-	case Wait, BackOff:
-		return slices.MinFunc([]time.Time{d.Until, w.now.Add(3 * time.Hour), r.reviewOr(d.Until)}, time.Time.Compare)
-	case Record:
-		w.note("record %v as next", d.Update.Next)
-		w.store.write(d.Update)
-		*r = r.Recorded(d.Update)
-	case Run:
-		if w.outcome == interrupted {
-			w.justify(d.Tick)
-			return w.now.Add(maxBackoff)
-		}
-		w.run(r, d)
-	default:
-		w.fail("unexpected decision %+v", d)
-	}
-	return w.now.Add(time.Millisecond)
-}
-
-func (r Replica) reviewOr(t time.Time) time.Time { return cmp.Or(r.review, t) }
-
-// justify checks that a run for a tick may start now.
-func (w *world) justify(tick time.Time) {
-	switch {
-	case !tick.After(w.completed):
-		w.fail("%v runs although %v has completed", tick, w.completed)
-	case tick.After(w.now):
-		w.fail("%v runs early", tick)
-	case !slices.ContainsFunc(w.duties, func(d duty) bool { return !d.from.After(w.now) }):
-		w.fail("%v runs although nothing is due", tick)
-	}
-}
-
-func (w *world) run(r *Replica, d Decision) {
-	tick, outcome := d.Tick, cmp.Or(w.outcome, keys.Succeeded)
-	w.note("run for %v: %s", tick, outcome)
-	w.justify(tick)
-	w.runs++
-	var update keys.Update
-	*r, update = r.Finish(d, outcome, w.now, w.now, "v")
-	w.store.write(update)
-	if outcome != keys.Failed {
-		w.completed = tick
-		w.duties = slices.DeleteFunc(w.duties, func(d duty) bool { return !d.from.After(tick) || !d.due.After(w.now) })
-	}
-	if outcome == keys.Succeeded {
-		w.succeeded = tick
-	}
-	if record, _ := w.store.read(); !record.Success.Tick.Equal(w.succeeded) || record.FailingSince.IsZero() != (outcome == keys.Succeeded) {
-		w.fail("the record is %+v", record)
-	}
-}
-
-func (w *world) note(format string, args ...any) {
-	w.log = append(w.log, w.now.Format("01-02 15:04:05.000  ")+fmt.Sprintf(format, args...))
-}
-
-func (w *world) fail(format string, args ...any) {
-	w.Helper()
-	w.note(format, args...)
-	w.Fatalf("seed %d:\n%s", w.seed, strings.Join(w.log[max(0, len(w.log)-20):], "\n"))
 }

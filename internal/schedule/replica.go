@@ -2,6 +2,7 @@ package schedule
 
 import (
 	"cmp"
+	"slices"
 	"time"
 
 	"github.com/PumpkinSeed/locker/internal/keys"
@@ -12,13 +13,11 @@ const (
 	minBackoff = time.Second
 	maxBackoff = 10 * time.Minute
 
-	// deployTime is how long a rolling deploy is assumed to take. A replica that changed the
-	// schedule rechecks the record that long after it started, because a replica of the previous
-	// deployment may have run the job in the meantime.
-	deployTime = 15 * time.Minute
+	// reviewInterval is how often a replica compares the recorded next tick with its own. A replica
+	// with another schedule, such as a canary, may have recorded that tick and then stopped.
+	reviewInterval = 15 * time.Minute
 
-	// draws is how many calls with the same argument must agree for a schedule to be considered
-	// deterministic.
+	// draws is how many calls with the same argument measure a schedule's jitter.
 	draws = 32
 )
 
@@ -26,11 +25,12 @@ const (
 // it return a copy.
 type Replica struct {
 	schedule func(time.Time) time.Time
-	random   bool      // the schedule adds random jitter on every call
-	started  time.Time // when the call began
+	spread   time.Duration // range of the jitter that the schedule adds on every call; 0 for none
+	started  time.Time     // when the call began
 
 	record   keys.Record // as last read; another replica may have changed it since
 	revision int64       // the tick key's revision at that read
+	complete bool        // that read included the recorded next tick
 	seen     time.Time   // when the replica first read the record's tick
 
 	failed  time.Time     // tick of this replica's failed run, until the next read
@@ -45,9 +45,11 @@ type Replica struct {
 // after a given time.
 func New(schedule func(time.Time) time.Time, now time.Time) Replica {
 	r := Replica{schedule: schedule, started: now, review: now}
-	for first, i := r.next(now), 1; i < draws && !r.random; i++ {
-		r.random = !r.next(now).Equal(first)
+	ticks := make([]time.Time, draws)
+	for i := range ticks {
+		ticks[i] = r.next(now)
 	}
+	r.spread = slices.MaxFunc(ticks, time.Time.Compare).Sub(slices.MinFunc(ticks, time.Time.Compare))
 	return r
 }
 
@@ -69,7 +71,7 @@ func (r Replica) At(now time.Time) Replica {
 	if end := now.Add(r.backoff); end.Before(r.retry) {
 		r.retry = end
 	}
-	if end := now.Add(deployTime); end.Before(r.review) {
+	if end := now.Add(reviewInterval); end.Before(r.review) {
 		r.review = now
 	}
 	return r
@@ -78,6 +80,7 @@ func (r Replica) At(now time.Time) Replica {
 // Observe returns the replica's state after reading the record. revision is the tick key's
 // revision, and complete reports whether the user has permission for all of the record's keys.
 func (r Replica) Observe(now time.Time, record keys.Record, revision int64, complete bool) Replica {
+	permitted := complete
 	advanced := !record.Tick.Equal(r.record.Tick)
 	switch {
 	case advanced && revision == 0: // an operator deleted the key, so rely on memory
@@ -90,17 +93,32 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, comp
 	// Older clients record no next tick. Once keeps the recorded one, although its run moves the
 	// ticks of a schedule that counts from the last run.
 	unrecorded := advanced && (record.Next.IsZero() || record.Next.Equal(r.record.Next))
-	r.record, r.revision, r.failed = record, revision, time.Time{}
+	r.record, r.revision, r.complete, r.failed = record, revision, complete, time.Time{}
 
-	reviewing := !r.review.IsZero() && !now.Before(r.review)
-	r.outdated = complete && (reviewing || r.outdated || unrecorded) && r.expectsOtherTick()
-	if reviewing {
+	// Replicas that disagree overwrite each other's next tick, but only once per review.
+	reviewing, disagrees := r.reviewIsDue(now), complete && r.expectsOtherTick()
+	r.outdated = disagrees && (reviewing || r.outdated || unrecorded)
+	switch {
+	case !permitted:
 		r.review = time.Time{}
-		if again := r.started.Add(deployTime); r.outdated && !record.Next.IsZero() && now.Before(again) {
-			r.review = again
-		}
+	case reviewing || !disagrees:
+		r.review = now.Add(reviewInterval)
 	}
 	return r
+}
+
+func (r Replica) reviewIsDue(now time.Time) bool { return !r.review.IsZero() && !now.Before(r.review) }
+
+// SkipReview is called after a request has failed. If the request was only part of a periodic
+// review, it returns the replica's state without that review, and true. An etcd outage between two
+// ticks then doesn't affect the job.
+func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
+	later := r
+	later.review, later.outdated = now.Add(reviewInterval), false
+	if now.Sub(r.started) < reviewInterval || later.Decide(now).Action != Wait {
+		return r, false
+	}
+	return later, true
 }
 
 // backOff doubles the backoff after a run has failed on any replica. The backoff is cut short by

@@ -12,10 +12,6 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// maxShift bounds how far a tick can move earlier and still count as the same tick with different
-// jitter, such as an offset that each process draws when it starts.
-const maxShift = time.Hour
-
 // An Action is what a replica does next.
 type Action int
 
@@ -40,7 +36,7 @@ type Decision struct {
 // Decide returns what the replica should do at the wall-clock time now.
 func (r Replica) Decide(now time.Time) Decision {
 	switch {
-	case !r.review.IsZero() && !now.Before(r.review):
+	case r.reviewIsDue(now):
 		return Decision{Action: Read}
 	case r.record.Tick.IsZero():
 		return Decision{Action: Record, Update: r.record.Start(now, r.next)}
@@ -53,6 +49,10 @@ func (r Replica) Decide(now time.Time) Decision {
 		return Decision{Action: Record, Update: r.record.Expect(from, first)}
 	case first.After(now):
 		return Decision{Action: Wait, Until: first}
+	case r.complete && r.record.Next.After(now) && !r.record.Tick.After(from):
+		// The record must show that a tick is due before the run starts. If the run is interrupted,
+		// the next replica would otherwise see a schedule change, and skip the tick.
+		return Decision{Action: Record, Update: r.record.Expect(from, first)}
 	case now.Before(r.retry):
 		return Decision{Action: BackOff, Until: r.retry}
 	}
@@ -67,6 +67,9 @@ func (r Replica) firstTick() (from, first time.Time) {
 		return limit, r.next(limit)
 	}
 	from = r.record.Origin()
+	if from.After(r.started) { // a replica that started later can't skip this one's ticks
+		from = r.record.Tick
+	}
 	first, recorded := r.next(from), r.record.Next
 	switch {
 	case recorded.IsZero(), recorded.Equal(first):
@@ -97,14 +100,18 @@ func (r Replica) recordIsAhead() (limit time.Time, ahead bool) {
 }
 
 // isJitter reports whether the recorded tick and this replica's own are the same tick with
-// different jitter. Treating them as a schedule change would lose the run whenever a replica starts
-// between the two.
+// different jitter, in which case the recorded one counts.
 func (r Replica) isJitter(recorded, own time.Time) bool {
 	following := r.next(own)
-	if r.random {
-		return recorded.Before(following)
+	switch {
+	case r.spread == 0:
+		// The schedule may add an offset that each process draws when it starts. Treating that as a
+		// schedule change would lose the run whenever a replica starts between the two ticks.
+		return !own.After(r.started) && recorded.Sub(own) < following.Sub(own)/2
+	case own.After(r.started) && recorded.Sub(own).Abs()/2 > r.spread: // halved, because spread is only a sample
+		return false
 	}
-	return !own.After(r.started) && recorded.Sub(own) < min(maxShift, following.Sub(own)/2)
+	return recorded.Before(following)
 }
 
 // latestTick returns the last tick at or before now, and the tick after that. tick must be one that

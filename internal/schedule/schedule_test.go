@@ -2,6 +2,7 @@ package schedule
 
 import (
 	"cmp"
+	"math/rand/v2"
 	"testing"
 	"time"
 
@@ -20,10 +21,11 @@ const day = 24 * time.Hour
 type store struct {
 	kvs      map[string]*mvccpb.KeyValue
 	revision int64
+	record   *keys.Record // the parsed keys; nil after a change
 }
 
 func (s *store) write(u keys.Update) {
-	if s.revision++; s.kvs == nil {
+	if s.revision, s.record = s.revision+1, nil; s.kvs == nil {
 		s.kvs = map[string]*mvccpb.KeyValue{}
 	}
 	for _, op := range u.Puts("job", keys.RecordKeys) {
@@ -35,8 +37,11 @@ func (s *store) write(u keys.Update) {
 
 func (s *store) read() (record keys.Record, revision int64) {
 	tick := s.kvs[keys.Tick("job")]
-	record, _ = keys.ParseRecord(tick, s.kvs[keys.Run("job")], s.kvs[keys.Status("job")])
-	return record, keys.OrZero(tick).ModRevision
+	if s.record == nil {
+		record, _ = keys.ParseRecord(tick, s.kvs[keys.Run("job")], s.kvs[keys.Status("job")])
+		s.record = &record
+	}
+	return *s.record, keys.OrZero(tick).ModRevision
 }
 
 // decide returns a replica's decision. Unless the replica is just waiting, it rereads the record
@@ -103,9 +108,9 @@ func TestScheduleChanges(t *testing.T) {
 	}{
 		"another hour is added": {at(day, 9*h), at(day, 9*h, 14*h), 3*day + 9*h},
 		"later in the day":      {at(day, 9*h), at(day, 14*h), 3*day + 14*h},
-		"earlier in the day":    {at(day, 20*h), at(day, 9*h), 3*day + 9*h},
+		"earlier in the day":    {at(day, 21*h), at(day, 9*h), 3*day + 9*h},
 		"later in the week":     {at(week, day+9*h), at(week, 2*day+9*h), week + 2*day + 9*h},
-		"before the first run":  {at(week, 4*day), at(week, day), week + day},
+		"before the first run":  {at(week, 5*day), at(week, day), week + day},
 		"weekly to daily":       {at(week, 9*h), at(day, 9*h), 3*day + 9*h},
 		"daily to weekly":       {at(day, 9*h), at(week, 9*h), week + 9*h},
 		"daily to hourly":       {at(day, 0), at(h, 0), change + 50*time.Minute},
@@ -123,6 +128,78 @@ func TestScheduleChanges(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A daily tick at 20:00 moves earlier, and the deploy falls between its new and its old time. That
+// looks like a new random offset unless the tick has moved by half a day or more.
+func TestTickMovesEarlier(t *testing.T) {
+	const h = time.Hour
+	for moved, want := range map[time.Duration][]time.Duration{18 * h: {20 * h}, 8*h + time.Minute: {20 * h}, 8 * h: nil} {
+		var s store
+		s.deploy(at(day, 20*h), -5*h, 19*h)
+		require.Equal(t, want, s.deploy(at(day, moved), 19*h, day), "moved to %v", moved)
+	}
+}
+
+// Each process delays the daily tick by its own offset, and the service restarts every day while
+// the tick is being delayed.
+func TestOffsetPerProcess(t *testing.T) {
+	var s store
+	random, runs := rand.New(rand.NewPCG(1, 0)), map[time.Duration]int{}
+	for d := range time.Duration(30) {
+		offset := time.Duration(random.Int64N(int64(11 * time.Hour))).Truncate(time.Minute)
+		next := func(t time.Time) time.Time { return at(day, 0)(t).Add(offset) }
+		for _, run := range s.deploy(next, d*day+5*time.Hour, (d+1)*day+5*time.Hour) {
+			runs[run/day]++
+		}
+	}
+	for d := time.Duration(1); d < 30; d++ {
+		require.Equal(t, 1, runs[d], "runs on day %d", d)
+	}
+}
+
+// jittered delays each tick of a schedule by a random time that is drawn on every call.
+func jittered(next func(time.Time) time.Time, upTo time.Duration, random *rand.Rand) func(time.Time) time.Time {
+	return func(t time.Time) time.Time { return next(t).Add(time.Duration(random.Int64N(int64(upTo)))) }
+}
+
+// A schedule with jitter gains a tick that comes before the recorded one.
+func TestJitterAndAnAddedTick(t *testing.T) {
+	const h = time.Hour
+	for seed := range uint64(40) {
+		for _, upTo := range []time.Duration{10 * time.Minute, 3 * h} {
+			var s store
+			random := rand.New(rand.NewPCG(seed, 0))
+			s.deploy(jittered(at(day, 2*h), upTo, random), 0, 10*h)
+			runs := s.deploy(jittered(at(day, 2*h, 14*h), upTo, random), 10*h, day)
+			require.Len(t, runs, 1, "seed %d", seed)
+			require.InDelta(t, 14*h+upTo/2, runs[0], float64(upTo/2+time.Minute))
+		}
+	}
+}
+
+// The record stores ticks in UTC, but a job gets them in the local time zone, like those of cron.
+func TestRecordedTickIsLocal(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 0))
+	for what, started := range map[string]time.Duration{"a jittered tick": 0, "a tick that was due at the start": 2 * day} {
+		var s store
+		next := jittered(at(7*day, day), time.Hour, random)
+		s.deploy(next, 0, time.Minute)
+		r := New(next, epoch.Add(started))
+		d := s.decide(&r, epoch.Add(2*day))
+		require.Equal(t, Run, d.Action, what)
+		require.Same(t, time.Local, d.Tick.Location(), what)
+	}
+}
+
+// A canary skips its own past ticks while the other replicas are delaying theirs.
+func TestCanaryDuringADelay(t *testing.T) {
+	const h = time.Hour
+	var s store
+	r := New(func(t time.Time) time.Time { return at(day, 2*h)(t).Add(3 * h) }, epoch)
+	s.serve(&r, 0, day+3*h)
+	require.Empty(t, s.deploy(at(day, 10*h), day+3*h, day+3*h+time.Minute))
+	require.Equal(t, []time.Duration{day + 5*h}, s.serve(&r, day+3*h+time.Minute, 2*day))
 }
 
 // A replica of the previous deployment runs the job once more and records its own next tick. The
@@ -144,6 +221,7 @@ func TestWithoutRecord(t *testing.T) {
 		var s store
 		s.deploy(at(day, 0), -time.Hour, time.Minute)
 		delete(s.kvs, keys.Status("job"))
+		s.record = nil
 		require.Equal(t, want, s.deploy(at(day, 9*time.Hour), deploy, deploy+time.Hour))
 		record, _ := s.read()
 		require.Equal(t, at(day, 9*time.Hour)(epoch.Add(deploy)), record.Next)
