@@ -1384,6 +1384,17 @@ func TestOnce_Record(t *testing.T) {
 	})
 }
 
+// A run that hits its deadline has failed, unlike one that is canceled.
+func TestOnce_RecordsAMissedDeadline(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, err := p.newClient(t).Once(ctx, "job", "v", time.Now(), func(ctx context.Context, _ int64) error { <-ctx.Done(); return ctx.Err() })
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Equal(t, keys.Failed, p.record(t).Attempt.Outcome)
+	})
+}
+
 // If etcd is unresponsive after a failed run, Once waits for one timeout, not two.
 func TestOnce_FailsWhileEtcdIsUnresponsive(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
