@@ -19,9 +19,10 @@ updates:
     groups:
       tests: { patterns: ["*"] }
 
-  # The older servers stay at their minor version. 3.4 gets no more releases.
+  # The older servers stay at their minor version. 3.4 gets no more releases, and 3.5.7 is the
+  # oldest supported 3.5.
   - package-ecosystem: gomod
-    directory: /tests/versions/etcd34
+    directories: [/tests/versions/etcd34, /tests/versions/etcd357]
     schedule: { interval: monthly }
     open-pull-requests-limit: 0
 

@@ -32,7 +32,8 @@ type server struct {
 // tools lists modules that exist only to declare an older etcd as a tool, so that the go command
 // builds and caches it.
 var tools = []struct{ release, module, name string }{
-	{"3.4.", "etcd34", "etcd"},
+	{"3.4.", "etcd34", "etcd"},     // older than supported; put 3.4.20 in PATH to test it too
+	{"3.5.7", "etcd357", "server"}, // the oldest supported 3.5
 	{"3.5.", "etcd35", "server"},
 	{"3.6.", "etcd36", "server"},
 }
