@@ -9,7 +9,7 @@ import "time"
 type Obstacle struct {
 	Taken   bool      // someone else holds the lock
 	Holder  string    // the holder's value, or "" if unknown
-	Behind  bool      // Holder may be stale or missing, because the client isn't watching the holder's key
+	Behind  bool      // Holder may be stale, because the client isn't watching the holder's key
 	Cleared time.Time // when Taken stopped being true; zero if it still is, or never was
 	Err     error     // etcd's last error, if it hasn't responded since; never set by the Table
 }

@@ -108,7 +108,9 @@ func (r Replica) isJitter(recorded, own time.Time) bool {
 		// The schedule may add an offset that each process draws when it starts. Treating that as a
 		// schedule change would lose the run whenever a replica starts between the two ticks.
 		return !own.After(r.started) && recorded.Sub(own) < following.Sub(own)/2
-	case own.After(r.started) && recorded.Sub(own).Abs()/2 > r.spread: // halved, because spread is only a sample
+	case own.After(r.started) && recorded.Sub(own)/2 > r.spread:
+		// Waiting for the recorded tick would lose this one. The real jitter may exceed the sample,
+		// hence the factor of two.
 		return false
 	}
 	return recorded.Before(following)

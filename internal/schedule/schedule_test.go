@@ -178,6 +178,20 @@ func TestJitterAndAnAddedTick(t *testing.T) {
 	}
 }
 
+// A schedule that counts from the current time instead of from its argument differs slightly on
+// every call, and its own tick never arrives. The recorded one does.
+func TestScheduleThatIgnoresItsArgument(t *testing.T) {
+	var s store
+	clock := epoch
+	r := New(func(time.Time) time.Time { clock = clock.Add(1); return clock.Add(time.Hour) }, epoch)
+	var runs []time.Duration
+	for at := time.Duration(0); at < 3*time.Hour+30*time.Minute; at += time.Minute {
+		clock = epoch.Add(at)
+		runs = append(runs, s.serve(&r, at, at+1)...)
+	}
+	require.Len(t, runs, 3)
+}
+
 // The record stores ticks in UTC, but a job gets them in the local time zone, like those of cron.
 func TestRecordedTickIsLocal(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 0))
