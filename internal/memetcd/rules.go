@@ -18,8 +18,11 @@ type rules struct {
 	txnPutPermissions bool
 
 	// A watch on an open-ended range requires permission for the whole range, not just its first
-	// key. A rejection carries watch ID -1 and the specific error.
+	// key.
 	fullWatchPermissions bool
+
+	// A denied watch is rejected with watch ID -1 and the specific error.
+	specificWatchErrors bool
 
 	// While the NOSPACE alarm is active, puts in nested transactions are rejected too.
 	nestedQuota bool
@@ -51,7 +54,8 @@ func rulesOf(version string) (rules, error) {
 		fullPermissions:       since(42, 28, 9, 0),
 		txnPutPermissions:     since(44, 30, 11, 0),
 		nestedQuota:           since(never, 33, 14, 1),
-		fullWatchPermissions:  minor > 4,
+		fullWatchPermissions:  since(never, 33, 14, 1),
+		specificWatchErrors:   minor > 4,
 		alarmSkipsPermissions: minor < 6,
 		keysHaveNoLease:       since(never, never, never, 0),
 	}, nil
