@@ -312,8 +312,8 @@ func (j *job) loop(ctx context.Context, next func(time.Time) time.Time) error {
 	}
 }
 
-// skipReview reports whether an error can be ignored because no tick is due, and if so postpones the
-// review of the record that failed.
+// skipReview reports whether an error can be ignored because no tick is due. If so, it postpones
+// the review that failed.
 func (j *job) skipReview() (skipped bool) {
 	j.replica, skipped = j.replica.SkipReview(wallClock())
 	return skipped
