@@ -61,6 +61,7 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 func TestLease_SuspensionDuringARenewalCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLeaseOn(t, newConn(t), &fakeEtcd{}, time.Minute)
+		synctest.Wait() // a renewer that starts late would find the lease due
 		sent := now()
 		for range 54 {
 			require.NoError(t, l.extend(sent, time.Minute))
