@@ -65,14 +65,17 @@ func TestRetryLogin(t *testing.T) {
 // further. A login that has reached a member which hangs must still be resent in time.
 func TestRetryLogin_ResendsOnEvidence(t *testing.T) {
 	for what, c := range map[string]struct {
-		login   time.Duration
-		hanging int64 // the member that hangs, or -1
-		checked int64 // passwords that the other members check
+		timeout, login time.Duration
+		hanging        int64 // the member that hangs, or -1
+		checked        int64 // passwords that the other members check
 	}{
-		"a slow login":                  {4900 * time.Millisecond, -1, 1},
-		"the login's member hangs":      {80 * time.Millisecond, 0, 1},
-		"another member hangs":          {80 * time.Millisecond, 1, 1},
-		"it hangs, and logins are slow": {3 * time.Second, 0, 2},
+		"a slow login":                   {5 * time.Second, 4900 * time.Millisecond, -1, 1},
+		"the login's member hangs":       {5 * time.Second, 80 * time.Millisecond, 0, 1},
+		"another member hangs":           {5 * time.Second, 80 * time.Millisecond, 1, 1},
+		"it hangs, and logins are slow":  {5 * time.Second, 3 * time.Second, 0, 2},
+		"a slow login, with little time": {2 * time.Second, 1900 * time.Millisecond, -1, 1},
+		"it hangs, with little time":     {2 * time.Second, 600 * time.Millisecond, 0, 1},
+		"it hangs, with even less time":  {time.Second, 200 * time.Millisecond, 0, 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var requests, checked atomic.Int64
@@ -85,7 +88,7 @@ func TestRetryLogin_ResendsOnEvidence(t *testing.T) {
 				}
 				return ctx.Err()
 			}
-			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			ctx, cancel := context.WithTimeout(t.Context(), c.timeout)
 			defer cancel()
 			require.NoError(t, retryLogin(3)(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, invoke), what)
 			require.LessOrEqual(t, checked.Load(), c.checked, what)

@@ -36,6 +36,7 @@ type rig struct {
 	writes, probes, canceled atomic.Int64 // as the members see them
 	dials, open              atomic.Int64
 	deadUpTo                 atomic.Int64 // the connections up to this number deliver nothing
+	connectTime              atomic.Int64 // how long a new connection takes, in nanoseconds
 }
 
 func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*testing.T, *rig)) {
@@ -59,6 +60,7 @@ func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*test
 				if address != "balancer" {
 					member = int64(address[0] - '0')
 				}
+				syncutil.Sleep(ctx, time.Duration(r.connectTime.Load()))
 				raw, err := listeners[member].DialContext(ctx)
 				if err != nil {
 					return nil, err
@@ -377,6 +379,28 @@ func TestResend_NotWithoutQuorum(t *testing.T) {
 		require.Less(t, int(r.probes.Load()), 60)
 		require.Less(t, int(r.dials.Load()), 30)
 		require.Empty(t, r.logged())
+	})
+}
+
+// New connections take so long that the first resend is still sent round-robin, and hangs too. Its
+// backoff must end as soon as the client has a better route.
+func TestResend_AsSoonAsThereIsABetterRoute(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		const connect = 1500 * ms
+		r.write(1, time.Second)
+		r.connectTime.Store(int64(connect))
+		r.delay[2].Store(int64(time.Hour))
+		began := time.Now()
+		var attempts atomic.Int64
+		result := do(loginLimit(t.Context(), began.Add(time.Minute), sharedAuthLogin), r.Conn, func(ctx context.Context) (struct{}, error) {
+			if attempts.Add(1); r.pinnedTo() == "" {
+				<-ctx.Done()
+			}
+			return struct{}{}, ctx.Err()
+		})
+		require.NoError(t, result.Err)
+		require.Less(t, time.Since(began), minOverdue+loginTime+minTolerance+connect+10*ms)
+		require.EqualValues(t, 3, attempts.Load())
 	})
 }
 

@@ -18,6 +18,10 @@ type Expectation struct {
 	// probes and other requests are much faster than that.
 	Backstop time.Duration
 
+	// holdoff is how long after Sent a resend is left alone, unless the client finds a way around the
+	// bad member first. It keeps resends that can't avoid that member from flooding the others.
+	holdoff time.Duration
+
 	login   bool   // resending the message costs etcd a login
 	typical bool   // the message is an ordinary request, whose latency describes the cluster
 	term    uint64 // the Raft term that was known at Sent, or 0
@@ -36,6 +40,7 @@ type Expectation struct {
 type Watchdog struct {
 	conn  *Conn
 	e     Expectation
+	route *Route // the route that was current at the start, whether or not the message took it
 	timer *time.Timer
 
 	mu             sync.Mutex // guards the fields below
@@ -49,8 +54,9 @@ type Watchdog struct {
 //
 // Expect starts no goroutine until the message is overdue.
 func (c *Conn) Expect(e Expectation, resend func(backstop bool)) *Watchdog {
-	e.On, e.term = cmp.Or(e.On, c.router.current.Load()), c.Now().Term()
-	w := &Watchdog{conn: c, e: e}
+	current := c.router.current.Load()
+	e.On, e.term = cmp.Or(e.On, current), c.Now().Term()
+	w := &Watchdog{conn: c, e: e, route: current}
 	w.timer = time.AfterFunc(time.Until(e.Sent.Add(e.Overdue)), func() { c.tasks.Go(func() { w.run(resend) }) })
 	return w
 }
@@ -78,6 +84,7 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 	}
 	w.mu.Unlock()
 
+	w.holdOff(ctx)
 	found, backstop := w.awaitEvidence(ctx)
 
 	w.mu.Lock()
@@ -85,6 +92,15 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 	if w.fired = found && !w.stopped; w.fired {
 		resend(backstop)
 	}
+}
+
+// holdOff blocks until the holdoff has passed, the client has left the round-robin route, or ctx is
+// done.
+func (w *Watchdog) holdOff(ctx context.Context) {
+	ctx, cancel := context.WithDeadline(ctx, w.e.Sent.Add(w.e.holdoff))
+	defer cancel()
+	r := &w.conn.router
+	r.await(ctx.Done(), func() bool { return !w.route.pinned() && r.current.Load().pinned() })
 }
 
 // awaitEvidence asks for comparisons at growing intervals, until there is a reason to resend the
@@ -162,8 +178,12 @@ func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, c
 func (w *Watchdog) outrunAt(silentSince time.Time, found finding, replaced bool) time.Time {
 	c, e := w.conn, w.e
 	if e.login || !replaced {
-		// A login must still be in time for the leases that wait for it.
-		return silentSince.Add(min(strongEvidence, cmp.Or(c.TTL/8, strongEvidence)))
+		// A login must still be in time for the leases that wait for it, and for its own deadline.
+		wait := min(strongEvidence, cmp.Or(c.TTL/8, strongEvidence))
+		if e.login {
+			wait = min(wait, e.Deadline.Sub(silentSince)/2)
+		}
+		return silentSince.Add(wait)
 	}
 	// The member may just be far away. Avoiding it is free, but a duplicate is not.
 	farthest, known := c.distance()
