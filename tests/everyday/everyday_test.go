@@ -121,7 +121,7 @@ func TestReal(t *testing.T) {
 	runAll := func(runs []func(), limit int) { syncutil.ForEach(runs, limit, func(run func()) { run() }) }
 	runAll(healthy, 3)
 	runAll(healthyCommands, 1)
-	failures := 6
+	failures := 3 // more would saturate two cores, and add overload to every failure
 	if *full { // each cluster gets several times as many trials
 		failures = 2
 	}
