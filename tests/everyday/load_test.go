@@ -148,6 +148,22 @@ func TestCrowd_AuthTokensExpireTogether(t *testing.T) {
 	})
 }
 
+// A slow cluster makes the clients patient. They must still notice in time that the logins which
+// their leases depend on have reached a frozen member.
+func TestCrowd_LogsInPastAFrozenMemberOfASlowCluster(t *testing.T) {
+	withCrowds(t, situation{passwordOnly: true}, func(t *testing.T, c *crowd) {
+		c.start(12, 140*ms, ttls[0])
+		for m := range members {
+			c.virtual.slowDown(m, 300*ms)
+		}
+		c.work(7 * time.Second)
+		c.virtual.etcd.ExpireTokens()
+		defer freeze(c.world, c.follower())()
+		assert.Zero(t, c.work(7*time.Second).failed.Load(), "failed calls")
+		assert.Zero(t, c.lost(), "locks lost")
+	})
+}
+
 // After a restart, etcd needs longer than a TTL and a timeout to check all passwords. The clients
 // must wait for their logins instead of abandoning and repeating them, or it would never catch up.
 func TestCrowd_RecoversFromARestart(t *testing.T) {

@@ -73,14 +73,17 @@ type answer struct {
 	election time.Time
 }
 
-// compare starts a comparison, unless one is running. If the last one was too recent, it instead
-// returns how long the caller must wait. age is how long the overdue request has been in flight, or
-// 0 if that says nothing about the cluster's usual latency.
-func (r *router) compare(hurry, age time.Duration) (wait time.Duration) {
+// compare starts a comparison, unless one is running. If the last one was too recent and urgent is
+// false, it instead returns how long the caller must wait. age is how long the overdue request has
+// been in flight, or 0 if that says nothing about the cluster's usual latency.
+func (r *router) compare(hurry, age time.Duration, urgent bool) (wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if wait = time.Until(r.nextComparison); wait > 0 || r.comparing {
-		return max(wait, 0)
+	if !urgent {
+		wait = max(0, time.Until(r.nextComparison))
+	}
+	if wait > 0 || r.comparing {
+		return wait
 	}
 	r.comparing = r.conn.tasks.Go(func() {
 		over, cancel := context.WithTimeout(r.conn.life, probeTimeout)

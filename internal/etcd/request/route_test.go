@@ -404,6 +404,22 @@ func TestResend_AsSoonAsThereIsABetterRoute(t *testing.T) {
 	})
 }
 
+// clientv3's own logins can't take the pinned route, so their resends must keep backing off.
+func TestResend_BacksOffWithoutABetterRoute(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.delay[2].Store(int64(time.Hour))
+		r.write(3, time.Second)
+		require.NotEmpty(t, r.pinnedTo())
+		var attempts atomic.Int64
+		do(loginLimit(t.Context(), time.Now().Add(5*time.Second), streamLogin), r.Conn, func(ctx context.Context) (struct{}, error) {
+			attempts.Add(1)
+			<-ctx.Done()
+			return struct{}{}, ctx.Err()
+		})
+		require.EqualValues(t, 5, attempts.Load(), "the login, and two pairs")
+	})
+}
+
 // A NAT has dropped the client's connections, but new ones get through.
 func TestRoute_DeadConnections(t *testing.T) {
 	for _, endpoints := range []string{"0 1 2", "balancer"} {

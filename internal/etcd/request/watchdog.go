@@ -18,6 +18,10 @@ type Expectation struct {
 	// probes and other requests are much faster than that.
 	Backstop time.Duration
 
+	// Urgent means that a lease depends on the response. The first comparison that such a message
+	// asks for doesn't wait for the gap that a slow cluster otherwise gets between comparisons.
+	Urgent bool
+
 	// holdoff is how long after Sent a resend is left alone, unless the client finds a way around the
 	// bad member first. It keeps resends that can't avoid that member from flooding the others.
 	holdoff time.Duration
@@ -108,7 +112,7 @@ func (w *Watchdog) holdOff(ctx context.Context) {
 func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	c, e := w.conn, w.e
 	hurry, askAt := time.Until(e.Deadline)/4, time.Now()
-	for typical := e.typical; ctx.Err() == nil; {
+	for typical, urgent := e.typical, e.Urgent; ctx.Err() == nil; {
 		// A dead auth token would make the probes hang too.
 		if !e.login && !c.authTokens.loggingIn() && c.sinceProbed() >= suspectAfter {
 			c.authTokens.suspect()
@@ -125,10 +129,10 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 			}
 			if w.awaitsLogin(now.Add(-c.Delay())) { // the login has its own Watchdog
 				typical = false
-			} else if wait := c.router.compare(hurry, age); wait > 0 {
+			} else if wait := c.router.compare(hurry, age, urgent); wait > 0 {
 				askAt = now.Add(wait)
 			} else {
-				typical = false
+				typical, urgent = false, false
 			}
 		}
 		timer := time.NewTimer(min(askAt.Sub(now), resendAt.Sub(now)))
@@ -157,8 +161,11 @@ func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, c
 	// A duplicate that may reach the bad member again, or costs a login, needs recent evidence.
 	recent := r.judging || found.ended.After(e.Sent)
 	var silentSince time.Time
-	if round := e.On.outrun; round != nil && round.silent > 0 && (recent || replaced && !e.login) {
-		silentSince = round.began
+	if round := e.On.outrun; round != nil && round.silent > 0 {
+		stillWaiting := now.Sub(round.began) < probeTimeout // as good as a new probe
+		if recent || replaced && !e.login || e.login && stillWaiting {
+			silentSince = round.began
+		}
 	}
 	r.mu.Unlock()
 
