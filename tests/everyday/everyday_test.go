@@ -121,7 +121,8 @@ func TestReal(t *testing.T) {
 	runAll := func(runs []func(), limit int) { syncutil.ForEach(runs, limit, func(run func()) { run() }) }
 	runAll(healthy, 3)
 	runAll(healthyCommands, 1)
-	failures := 3 // more would saturate two cores, and add overload to every failure
+	// More clusters would saturate two cores, which adds overload to every failure.
+	failures := 3
 	if *full { // each cluster gets several times as many trials
 		failures = 2
 	}

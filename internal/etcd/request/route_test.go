@@ -404,6 +404,20 @@ func TestResend_AsSoonAsThereIsABetterRoute(t *testing.T) {
 	})
 }
 
+// Other requests leave it to a pending login to ask for comparisons, so the login must keep asking
+// while its resends back off. Here, it has reached a hung member that no comparison has seen yet.
+func TestResend_ComparesDuringTheBackoff(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.write(1, time.Second)
+		r.delay[2].Store(int64(time.Hour))
+		began, resend := time.Now(), make(chan struct{})
+		e := Expectation{Sent: began, Deadline: began.Add(time.Minute), Overdue: loginTime, holdoff: 10 * time.Second, login: true}
+		defer r.Expect(e, func(bool) { close(resend) }).Stop()
+		<-resend
+		require.Equal(t, loginTime+strongEvidence, time.Since(began))
+	})
+}
+
 // clientv3's own logins can't take the pinned route, so their resends must keep backing off.
 func TestResend_BacksOffWithoutABetterRoute(t *testing.T) {
 	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {

@@ -22,8 +22,9 @@ type Expectation struct {
 	// asks for doesn't wait for the gap that a slow cluster otherwise gets between comparisons.
 	Urgent bool
 
-	// holdoff is how long after Sent a resend is left alone, unless the client finds a way around the
-	// bad member first. It keeps resends that can't avoid that member from flooding the others.
+	// holdoff is the shortest time after Sent until a resend, unless the client leaves the
+	// round-robin route first. It keeps resends that can't avoid a bad member from flooding the
+	// others. It doesn't delay comparisons, which other requests may be relying on.
 	holdoff time.Duration
 
 	login   bool   // resending the message costs etcd a login
@@ -88,7 +89,6 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 	}
 	w.mu.Unlock()
 
-	w.holdOff(ctx)
 	found, backstop := w.awaitEvidence(ctx)
 
 	w.mu.Lock()
@@ -96,15 +96,6 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 	if w.fired = found && !w.stopped; w.fired {
 		resend(backstop)
 	}
-}
-
-// holdOff blocks until the holdoff has passed, the client has left the round-robin route, or ctx is
-// done.
-func (w *Watchdog) holdOff(ctx context.Context) {
-	ctx, cancel := context.WithDeadline(ctx, w.e.Sent.Add(w.e.holdoff))
-	defer cancel()
-	r := &w.conn.router
-	r.await(ctx.Done(), func() bool { return !w.route.pinned() && r.current.Load().pinned() })
 }
 
 // awaitEvidence asks for comparisons at growing intervals, until there is a reason to resend the
@@ -119,6 +110,10 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 		}
 		now := time.Now()
 		resendAt, backstop, changed := w.evidence(now)
+		escaped := !w.route.pinned() && c.router.current.Load().pinned()
+		if earliest := e.Sent.Add(e.holdoff); !escaped && resendAt.Before(earliest) {
+			resendAt = earliest
+		}
 		if !resendAt.After(now) {
 			return true, backstop
 		}
