@@ -3,6 +3,7 @@ package etcd_test
 import (
 	"go/parser"
 	"go/token"
+	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -22,15 +23,23 @@ func TestLockPackagesUseOnlyTheFacade(t *testing.T) {
 	}
 }
 
-// Package etcd and its subpackages know nothing about locks: syncutil is the only other package of
-// this module that they may import.
+// Package etcd and its subpackages know nothing about locks: syncutil and userfile are the only
+// other packages of this module that they may import.
 func TestNoLocksBehindTheFacade(t *testing.T) {
-	folders, err := filepath.Glob("*/")
+	entries, err := os.ReadDir(".")
 	require.NoError(t, err)
-	for _, folder := range append(folders, ".") {
+	folders := []string{"."}
+	for _, entry := range entries {
+		if entry.IsDir() {
+			folders = append(folders, entry.Name())
+		}
+	}
+	require.Contains(t, folders, "request")
+	for _, folder := range folders {
 		for _, path := range imports(t, folder) {
-			ours := strings.HasPrefix(path, module)
-			require.True(t, !ours || strings.HasPrefix(path, module+"/internal/etcd/") || path == module+"/internal/syncutil", "%s imports %s", folder, path)
+			if strings.HasPrefix(path, module) {
+				require.Regexp(t, `/internal/(etcd/.*|syncutil|userfile)$`, path, folder)
+			}
 		}
 	}
 }

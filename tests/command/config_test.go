@@ -52,3 +52,20 @@ func TestConfig_WrongVariable(t *testing.T) {
 		require.Equal(t, want == 64, strings.Contains(p.all(t), `ETCDCTL_COMMAND_TIMEOUT="soon": must be a number of seconds`), args)
 	}
 }
+
+// An endless file is rejected with one line.
+func TestConfig_EndlessFiles(t *testing.T) {
+	t.Parallel()
+	for script, limit := range map[string]string{
+		// Should the file be accepted, the missing password keeps locker from dialing the default.
+		`ETCDCTL_ENDPOINTS= ETCDCTL_USER=x LOCKER_CONFIG=/dev/zero "$0" get a`: "1 MiB",
+		`TZ=/dev/zero "$0" run -every 24h a -- true`:                           "1 MiB",
+		`"$0" get -cacert /dev/zero a`:                                         "16 MiB",
+		`"$0" get -cert /dev/null -key /dev/zero a`:                            "16 MiB",
+		`"$0" get -cert <(yes) -key /dev/null a`:                               "16 MiB",
+	} {
+		p := launch(t, shell(script, program), machines)
+		require.Equal(t, 64, p.status(t), script)
+		require.Regexp(t, "^locker: .*/dev/.* exceeds the size limit of "+limit+".*\n$", p.all(t))
+	}
+}

@@ -25,3 +25,18 @@ func TestTLS_Renewed(t *testing.T) {
 	etcdtest.ReceiveWithin(t, l.over, soon)
 	require.Equal(t, 74, p.status(t))
 }
+
+// Certificates may come from pipes, even if the run has to connect more than once.
+func TestTLS_Pipes(t *testing.T) {
+	t.Parallel()
+	ca := certs.NewAuthority(t)
+	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: ca.ServerFlags(t)})
+	n, files := etcdtest.NewNetwork(t, cluster.Endpoints()), ca.IssueFiles(t, t.TempDir(), "client")
+	n.Swallow()
+	p := launch(t, shell(`cat "$2" "$3" | "$0" --cacert <(cat "$1") --cert /dev/stdin --key /dev/stdin --command-timeout 2s run -verbose -wait 1m job -- echo ran`,
+		program, files.CA, files.Cert, files.Key), n.Endpoints())
+	p.awaitOutput(t, "retrying")
+	n.Heal()
+	require.Zero(t, p.status(t))
+	require.Contains(t, p.all(t), "ran\n")
+}

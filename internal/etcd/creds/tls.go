@@ -9,7 +9,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"net"
-	"os"
 	"slices"
 	"strings"
 
@@ -22,8 +21,14 @@ import (
 // system roots, and an empty cert disables mutual TLS. config must have an endpoint; if the first
 // one starts with http://, the files are checked but not used.
 func UseCertificates(config *clientv3.Config, ca, cert, key string) error {
-	files := tlsFiles{ca: ca, cert: cert, key: key, base: cmp.Or(config.TLS, &tls.Config{}).Clone()}
-	initial, err := files.load()
+	files := tlsFiles{base: cmp.Or(config.TLS, &tls.Config{}).Clone()}
+	for i, path := range []string{ca, cert, key} {
+		var err error
+		if files.pem[i], err = openPEM(path, files.pem[:i]...); err != nil {
+			return err
+		}
+	}
+	initial, err := files.parse()
 	if err != nil {
 		return err
 	}
@@ -39,13 +44,19 @@ func UseCertificates(config *clientv3.Config, ca, cert, key string) error {
 // in tls.Config aren't enough: they don't receive the server's address, so they can't verify a
 // certificate issued for an IP address.
 type tlsFiles struct {
-	credentials.TransportCredentials // provides the remaining methods
-	ca, cert, key                    string
+	credentials.TransportCredentials             // provides the remaining methods
+	pem                              [3]pemFile  // the CA bundle, the certificate and the key
 	base                             *tls.Config // all other TLS settings
 }
 
 func (f tlsFiles) ClientHandshake(ctx context.Context, server string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	config, err := f.load()
+	for i := range f.pem { // f is a copy, so concurrent handshakes don't interfere
+		var err error
+		if f.pem[i], err = f.pem[i].reread(); err != nil {
+			return nil, nil, err
+		}
+	}
+	config, err := f.parse()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -54,22 +65,18 @@ func (f tlsFiles) ClientHandshake(ctx context.Context, server string, conn net.C
 
 func (f tlsFiles) Clone() credentials.TransportCredentials { return f }
 
-func (f tlsFiles) load() (*tls.Config, error) {
-	config := f.base.Clone()
-	if f.ca != "" {
-		text, err := os.ReadFile(f.ca)
-		if err != nil {
-			return nil, err
-		}
+func (f tlsFiles) parse() (*tls.Config, error) {
+	config, ca, cert, key := f.base.Clone(), f.pem[0], f.pem[1], f.pem[2]
+	if ca.path != "" {
 		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(text) {
-			return nil, fmt.Errorf("no certificates found in %s", f.ca)
+		if !config.RootCAs.AppendCertsFromPEM(ca.bytes()) {
+			return nil, explain(fmt.Errorf("no certificates found in %s", ca.path), ca)
 		}
 	}
-	if f.cert != "" {
-		pair, err := tls.LoadX509KeyPair(f.cert, f.key)
+	if cert.path != "" {
+		pair, err := tls.X509KeyPair(cert.bytes(), key.bytes())
 		if err != nil {
-			return nil, fmt.Errorf("%s and %s: %w", f.cert, f.key, err)
+			return nil, explain(fmt.Errorf("%s and %s: %w", cert.path, key.path, err), cert, key)
 		}
 		config.Certificates, config.GetClientCertificate = []tls.Certificate{pair}, nil
 	}

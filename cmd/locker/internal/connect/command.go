@@ -45,7 +45,7 @@ func (c *Settings) credentials() (user, password string) {
 	if name, password := splitUser(os.Getenv("ETCDCTL_USER"), ""); name == user && password != "" {
 		return user, password
 	}
-	file, err := readConfig()
+	file, err := c.readConfig()
 	var stored endpoints
 	if err != nil || stored.Set(cmp.Or(file.variables["ETCDCTL_ENDPOINTS"], defaultEndpoints)) != nil || stored != cmp.Or(c.endpoints, defaultEndpoints) {
 		return user, ""

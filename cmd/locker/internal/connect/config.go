@@ -3,19 +3,20 @@ package connect
 import (
 	"cmp"
 	"errors"
-	"io"
 	"io/fs"
 	"os"
 	"runtime"
 	"strings"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/internal/userfile"
 )
 
 // The configuration file selects the cluster for all users of a host. The OS packages install it.
 const (
 	configFile     = "/etc/locker.conf"
 	configVariable = "LOCKER_CONFIG" // overrides configFile
+	maxConfig      = 1               // the file's size limit, in MiB
 )
 
 // A config holds the variables that a configuration file sets.
@@ -27,19 +28,14 @@ type config struct {
 // readConfig reads the configuration file. It is not an error for the default file to be missing.
 func readConfig() (c config, err error) {
 	c.path = cmp.Or(os.Getenv(configVariable), configFile)
-	file, err := os.Open(c.path)
+	text, mode, err := userfile.Read(c.path, maxConfig)
 	if errors.Is(err, fs.ErrNotExist) && c.path == configFile {
 		return c, nil
 	}
 	if err != nil {
 		return c, exit.Usagef("%v; to skip this file, set --endpoints or ETCDCTL_ENDPOINTS", err)
 	}
-	defer file.Close()
-	text, err := io.ReadAll(file)
-	if err != nil {
-		return c, exit.Usagef("%v", err)
-	}
-	assignments, err := parseConfig(string(text))
+	assignments, err := parseConfig(text)
 	if err != nil {
 		return c, exit.Usagef("%s: %v", c.path, err)
 	}
@@ -53,7 +49,7 @@ func readConfig() (c config, err error) {
 		}
 	}
 	hasPassword := c.variables["ETCDCTL_PASSWORD"] != "" || strings.Contains(c.variables["ETCDCTL_USER"], ":")
-	if info, err := file.Stat(); err == nil && hasPassword && info.Mode()&0o004 != 0 && runtime.GOOS != "windows" {
+	if hasPassword && mode&0o004 != 0 && runtime.GOOS != "windows" {
 		return c, exit.Usagef("%s contains a password but is world-readable; to fix this, run: chmod o= %[1]s", c.path)
 	}
 	return c, nil

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/userfile"
 )
 
 // An assignment is a NAME=VALUE line of the configuration file.
@@ -15,22 +16,28 @@ type assignment struct {
 	name, value string
 }
 
+// maxComments is how many possible starts of a comment are tried in one line, so that parsing takes
+// linear time.
+const maxComments = 100
+
 var (
+	// A line ends with LF, CRLF or CR, but a CR in a quoted value is part of the value.
+	configLine = regexp.MustCompile(`(?:[^\r\n=#]*=[ \t]*(?:'[^'\n]*'|"(?:[^"\\\n]|\\.)*"))?[^\r\n]*(?:\r\n?|\n|$)`)
+
 	assignmentLine = regexp.MustCompile(`^(?:export[ \t]+)?([A-Za-z_]\w*)[ \t]*=(.*)$`)
 	exportLine     = regexp.MustCompile(`^export(?:[ \t]+[A-Za-z_]\w*)+(?:[ \t]+#.*)?$`)
 	commentStart   = regexp.MustCompile(`[ \t]+#`)
 )
 
 // parseConfig parses NAME=VALUE lines. It tolerates what editors and shell profiles add: a byte
-// order mark, CRLF, export, spaces around = and trailing comments. Values that a shell would expand
-// are rejected. Errors never quote a value or a malformed line, which may contain a password.
+// order mark, CR or CRLF, export, spaces around = and trailing comments. Values that a shell would
+// expand are rejected. Errors never quote a value or a malformed line, which may hold a password.
 func parseConfig(text string) (assignments []assignment, err error) {
-	if strings.HasPrefix(text, "\xff\xfe") || strings.HasPrefix(text, "\xfe\xff") || strings.IndexByte(text, 0) == 0 || strings.IndexByte(text, 0) == 1 {
+	if userfile.IsUTF16(text) {
 		return nil, errors.New("the file is encoded as UTF-16; save it as UTF-8")
 	}
-	number := 0
-	for line := range strings.Lines(text) {
-		number++
+	for i, line := range configLine.FindAllString(text, -1) {
+		number := i + 1
 		// Any line may start with a byte order mark, because files get concatenated.
 		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff"))
 		if line == "" || line[0] == '#' || exportLine.MatchString(line) {
@@ -56,7 +63,7 @@ func parseValue(text string) (value string, ok bool) {
 	if value, ok = unquote(strings.TrimLeft(text, " \t")); ok {
 		return value, true
 	}
-	for _, at := range commentStart.FindAllStringIndex(text, -1) {
+	for _, at := range commentStart.FindAllStringIndex(text, maxComments) {
 		before, comment := strings.TrimLeft(text[:at[0]], " \t"), text[at[1]:]
 		if before == "" && comment != "" && comment[0] != ' ' {
 			break // in "NAME = #abc", #abc may be the value

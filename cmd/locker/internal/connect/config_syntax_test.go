@@ -20,6 +20,9 @@ func TestParseConfig(t *testing.T) {
 		"\ufeffA=b":                  "b",
 		"\ufeff# comment\r\nA=b\r\n": "b",
 		"# one\n\ufeff# two\nA=b":    "b",
+		"# comment\rA=b\r":           "b",
+		"# it's='\rA=b # '\r# end\n": "b",
+		"A='b\r'\r":                  "b\r",
 		"export A=b":                 "b",
 		"A=b\nexport A B # comment":  "b",
 		"export\tA\t=\t'b'\t#c":      "b",
@@ -56,6 +59,14 @@ func TestParseConfig_Errors(t *testing.T) {
 	}
 }
 
+func TestParseConfig_LineEnds(t *testing.T) {
+	for _, end := range []string{"\n", "\r\n", "\r"} {
+		assignments, err := parseConfig(strings.Join([]string{"# comment", "A=a # comment", "", "B='b'", `C="c"`}, end))
+		require.NoError(t, err)
+		require.Equal(t, []assignment{{2, "A", "a"}, {4, "B", "b"}, {5, "C", "c"}}, assignments, "%q", end)
+	}
+}
+
 func TestParseConfig_UTF16(t *testing.T) {
 	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
 		for _, text := range []string{"\ufeffA=b\r\n", "A=b\r\n", "# comment"} {
@@ -77,7 +88,8 @@ func TestParseConfig_Shell(t *testing.T) {
 				continue
 			}
 			words, parsed = append(words, word), append(parsed, value)
-			for _, line := range []string{"A=" + word, "\ufeffexport A = " + word + " # " + text + "\r\n"} {
+			comment, _, _ := strings.Cut(text, "\r") // a CR ends the line
+			for _, line := range []string{"A=" + word, "\ufeffexport A = " + word + " # " + comment + "\r\n"} {
 				assignments, err := parseConfig(line)
 				require.NoError(t, err, line)
 				require.Equal(t, []assignment{{1, "A", value}}, assignments, line)
@@ -91,12 +103,13 @@ func TestParseConfig_Shell(t *testing.T) {
 func FuzzParseConfig(f *testing.F) {
 	f.Add("# comment\nETCDCTL_ENDPOINTS=a:1,b:2\r\n\nETCDCTL_USER='a:b'")
 	f.Add("\ufeffexport A = \"b # c\" # d\nexport A")
+	f.Add("# comment\rA='b\r'\rB=c")
 	f.Fuzz(func(t *testing.T, text string) {
 		assignments, err := parseConfig(text)
 		require.True(t, err == nil || assignments == nil)
 		for _, a := range assignments {
 			require.Regexp(t, `^[A-Za-z_]\w*$`, a.name)
-			require.Contains(t, strings.Split(text, "\n")[a.line-1], a.name)
+			require.Contains(t, configLine.FindAllString(text, -1)[a.line-1], a.name)
 			require.NotContains(t, a.value, "\n")
 		}
 	})

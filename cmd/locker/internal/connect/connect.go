@@ -33,12 +33,28 @@ func (c *Settings) NewConn(locks locker.Client) *Conn { return &Conn{c, locks, e
 
 // Connect opens a connection that lasts until ctx is done. The caller must close it before then.
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
-	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
-	config := clientv3.Config{Endpoints: endpoints, DialTimeout: max(0, time.Duration(c.DialTimeout))}
-	if c.dialer == nil {
-		c.dialer = etcd.NewDialer()
+	if c.client == nil {
+		var err error
+		if c.client, err = c.clientConfig(); err != nil {
+			return nil, err
+		}
 	}
-	config.DialOptions = append(config.DialOptions, c.dialer)
+	config := *c.client
+	config.DialTimeout = max(0, time.Duration(c.DialTimeout))
+	locks, err := locker.NewFromConfig(ctx, config, int64(ttl.Seconds()), c.options()...)
+	if err != nil {
+		// Unwrap the error, because Explain adds the endpoints itself.
+		return nil, c.Explain(cmp.Or(errors.Unwrap(err), err))
+	}
+	return c.NewConn(locks), nil
+}
+
+// clientConfig returns the configuration that all connections share. That includes the dialer, so
+// that a retry can use the result of a slow DNS lookup.
+func (c *Settings) clientConfig() (*clientv3.Config, error) {
+	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
+	config := clientv3.Config{Endpoints: endpoints}
+	config.DialOptions = append(config.DialOptions, etcd.NewDialer())
 	config.Username, config.Password = c.credentials()
 	if config.Username != "" && config.Password == "" {
 		return nil, exit.Usagef("user %q requires a password; use --user NAME:PASSWORD or set ETCDCTL_PASSWORD", config.Username)
@@ -50,12 +66,7 @@ func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error
 	if err := locker.UseCertificates(&config, c.cacert, c.cert, c.key); err != nil {
 		return nil, exit.Usagef("%v", err)
 	}
-	locks, err := locker.NewFromConfig(ctx, config, int64(ttl.Seconds()), c.options()...)
-	if err != nil {
-		// Unwrap the error, because Explain adds the endpoints itself.
-		return nil, c.Explain(cmp.Or(errors.Unwrap(err), err))
-	}
-	return c.NewConn(locks), nil
+	return &config, nil
 }
 
 // options returns the client options. With LOCKER_DEBUG=1, the client logs to standard error,

@@ -6,14 +6,17 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"maps"
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
-	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
 // Settings holds the settings for connecting to etcd. Its flags and environment variables are the
@@ -27,8 +30,9 @@ type Settings struct {
 	given map[string]bool // flags set by the command line, a variable or the file
 	file  string          // path of the configuration file, if it set the endpoints
 
-	// dialer is shared by all connections, so that a retry can use the result of a slow DNS lookup.
-	dialer etcd.Dialer
+	// A file may be a pipe, so each is read only once, however often the command connects.
+	readConfig func() (config, error)
+	client     *clientv3.Config // nil until the first call to Connect
 }
 
 const defaultEndpoints = "127.0.0.1:2379"
@@ -96,6 +100,7 @@ func parseEndpoint(endpoint string) (string, error) {
 func (c *Settings) Flags() *flag.FlagSet {
 	if c.given == nil {
 		*c = Settings{insecure: true, DialTimeout: cli.Duration(2 * time.Second), Timeout: cli.Duration(5 * time.Second), given: map[string]bool{}}
+		c.readConfig = sync.OnceValues(readConfig)
 	}
 	f := cli.NewFlagSet()
 	f.Var(&c.endpoints, "endpoints", "comma-separated `addresses` of etcd members (default "+defaultEndpoints+")")
@@ -120,17 +125,23 @@ func (c *Settings) Complete() error {
 	if err := c.setFrom(os.Getenv, ""); err != nil || c.given["endpoints"] {
 		return err
 	}
-	file, err := readConfig()
+	file, err := c.readConfig()
 	if err != nil {
 		return err
 	}
+	variables := maps.Clone(file.variables)
 	if c.given["user"] { // the file's password belongs to another user
-		delete(file.variables, "ETCDCTL_PASSWORD")
+		delete(variables, "ETCDCTL_PASSWORD")
 	}
-	if err = c.setFrom(func(name string) string { return file.variables[name] }, file.path+": "); c.given["endpoints"] {
+	switch err := c.setFrom(func(name string) string { return variables[name] }, file.path+": "); {
+	case err != nil:
+		return err
+	case c.given["endpoints"]:
 		c.file = file.path
+	case os.Getenv("ETCDCTL_DISCOVERY_SRV") != "": // the default endpoint may be another cluster
+		return exit.Usagef("ETCDCTL_DISCOVERY_SRV is not supported; list the etcd members in --endpoints or ETCDCTL_ENDPOINTS")
 	}
-	return err
+	return nil
 }
 
 func (c *Settings) setFrom(variable func(name string) string, source string) (err error) {

@@ -7,7 +7,12 @@ import (
 	"strings"
 	"time"
 	_ "time/tzdata" // for containers without time zones
+
+	"github.com/PumpkinSeed/locker/internal/userfile"
 )
+
+// maxZoneFile is the size limit of a zone file, in MiB. Real ones take a few kilobytes.
+const maxZoneFile = 1
 
 // ErrZone is non-nil if TZ is not a valid time zone, which package time would silently treat as
 // UTC. [UseZone] sets it before the command line is parsed.
@@ -30,11 +35,15 @@ func UseZone() {
 // POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3.
 func zoneOf(tz string) (*time.Location, error) {
 	if strings.HasPrefix(tz, "/") {
-		data, err := os.ReadFile(tz)
+		text, _, err := userfile.Read(tz, maxZoneFile)
 		if err != nil {
 			return nil, fmt.Errorf("TZ: %w", err)
 		}
-		return time.LoadLocationFromTZData(tz, data)
+		zone, err := time.LoadLocationFromTZData(tz, []byte(text))
+		if err != nil {
+			return nil, fmt.Errorf("TZ: %s is not a time zone file: %w", tz, err)
+		}
+		return zone, nil
 	}
 	if zone, err := time.LoadLocation(tz); err == nil {
 		return zone, nil

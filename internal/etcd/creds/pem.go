@@ -1,0 +1,78 @@
+package creds
+
+import (
+	"encoding/pem"
+	"fmt"
+	"regexp"
+	"strings"
+
+	"github.com/PumpkinSeed/locker/internal/userfile"
+)
+
+// maxPEM is the size limit of a certificate or key file, in MiB. A bundle of all public CAs takes
+// less than one.
+const maxPEM = 16
+
+// A pemFile is a PEM file as it was last read.
+type pemFile struct {
+	path  string // "" if there is no file
+	text  string
+	piped bool // the file can be read only once
+}
+
+// openPEM reads a file. It reuses an earlier file with the same path, because one pipe may carry
+// both a certificate and its key.
+func openPEM(path string, earlier ...pemFile) (pemFile, error) {
+	if path == "" {
+		return pemFile{}, nil
+	}
+	for _, f := range earlier {
+		if f.path == path {
+			return f, nil
+		}
+	}
+	text, mode, err := userfile.Read(path, maxPEM)
+	return pemFile{path, text, !mode.IsRegular()}, err
+}
+
+// reread returns f with the file's current contents.
+func (f pemFile) reread() (pemFile, error) {
+	if f.piped {
+		return f, nil
+	}
+	return openPEM(f.path)
+}
+
+// editorMarks removes what editors add and package pem rejects. A byte order mark may precede any
+// block, because bundles are made by concatenating files.
+var editorMarks = strings.NewReplacer("\ufeff", "", "\r\n", "\n", "\r", "\n")
+
+func (f pemFile) bytes() []byte { return []byte(editorMarks.Replace(f.text)) }
+
+var encryptedKey = regexp.MustCompile(`BEGIN ENCRYPTED PRIVATE KEY|Proc-Type: 4,ENCRYPTED`)
+
+// explain appends to err why the files could not be parsed, if it can tell.
+func explain(err error, files ...pemFile) error {
+	for _, f := range files {
+		var cause string
+		switch text := string(f.bytes()); {
+		case userfile.IsUTF16(text):
+			cause = "is encoded as UTF-16; save it as UTF-8"
+		case strings.HasPrefix(text, "\x30") && !strings.Contains(text, "-----BEGIN"): // an ASN.1 sequence
+			cause = "is in a binary format such as DER or PKCS #12; convert it to PEM"
+		case encryptedKey.MatchString(text):
+			cause = "contains an encrypted key, which is not supported; decrypt it with openssl pkey"
+		case strings.Contains(text, "-----BEGIN") && !hasBlock(text):
+			cause = "is not valid PEM; check that it is complete, has its line breaks, and is not indented"
+		default:
+			continue
+		}
+		return fmt.Errorf("%w: %s %s", err, f.path, cause)
+	}
+	return err
+}
+
+func hasBlock(text string) bool {
+	block, _ := pem.Decode([]byte(text))
+	return block != nil
+}
