@@ -91,3 +91,13 @@ func TestList_Detached(t *testing.T) {
 		expect(", detached, expires in 1m39s", `,"detached":true,"expires_in":99`)
 	})
 }
+
+func TestList_WideCharacters(t *testing.T) {
+	var held []keys.Holder
+	for _, name := range []string{"注文", "cafe\u0301", "order"} {
+		held = append(held, keys.Holder{Name: name, Value: name, Token: 1, Lease: 1})
+	}
+	var out strings.Builder
+	require.NoError(t, listClients(&out, state.AsShown(held), nil))
+	require.Equal(t, "注文   held by 注文\ncafe\u0301   held by cafe\u0301\norder  held by order\n", out.String())
+}

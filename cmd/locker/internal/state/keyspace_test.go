@@ -68,7 +68,7 @@ func TestSelect(t *testing.T) {
 			require.NoError(t, c.Locks.Lock(name, "holder", nil).Err)
 		}
 		require.NoError(t, c.Locks.ReadLock("catalog").LockWait(t.Context(), "reader").Err)
-		for key, value := range map[string]string{"night/orders/.once": "2026-05-01T00:00:00Z", "data/orders/7": "of another program"} {
+		for key, value := range map[string]string{"night/orders/.once": "2026-05-01T00:00:00Z", "data/orders/7": "of another program", "deploy": "by hand"} {
 			_, err := server.Etcd().Put(t.Context(), key, value)
 			require.NoError(t, err)
 		}
@@ -78,6 +78,8 @@ func TestSelect(t *testing.T) {
 			"s*/8":          {"shop/orders/8"},
 			"a*":            {"a*b"},
 			"*log":          {"catalog"},
+			"deploy*":       {"deploy"},
+			"deploy*x":      nil,
 			"*once":         nil,
 			"night/orders/": nil,
 		} {

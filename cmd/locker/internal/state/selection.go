@@ -44,7 +44,7 @@ func (s Selection) has(name string) bool {
 // Need reports whether a key may belong to a selected lock or job. A key without a lease is also of
 // interest if the user named it, because it blocks the lock with that name.
 func (s Selection) Need(key string) etcd.Need {
-	if job, isJob := keys.JobOf(key); isJob && s.has(job) || key == s.Prefix && s.pattern == nil {
+	if job, isJob := keys.JobOf(key); isJob && s.has(job) || key == s.Prefix && s.has(key) {
 		return etcd.Always
 	}
 	if lock, _ := keys.LockOf(key); s.has(lock) {

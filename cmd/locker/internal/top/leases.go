@@ -17,37 +17,55 @@ const (
 	// maxLeases bounds the requests in one round. If folded rows have more leases than that,
 	// successive rounds take turns.
 	maxLeases = 200
+
+	// maxOthers is how many leases that are off the screen one round checks for an unresponsive
+	// holder. It is about a screenful, so that top stays cheap on a large cluster.
+	maxOthers = 24
 )
 
 // A leaseTable passes lease IDs from the screen to [monitor.pollLeases], and lifetimes back. It is
 // safe for concurrent use.
 type leaseTable struct {
 	mu        sync.Mutex
-	wanted    []int64                  // sorted
-	last      int64                    // the ID with which the previous batch ended
+	wanted    rota // the leases on the screen
+	all       rota
 	lifetimes map[int64]state.Lifetime // replaced, never modified
 	responded time.Time                // when a round last succeeded
 	err       error                    // the last round's error
 }
 
-// want sets the leases to poll. ids must be sorted.
-func (t *leaseTable) want(ids []int64) {
+// A rota hands out lease IDs in turns.
+type rota struct {
+	ids  []int64 // sorted; replaced, never modified
+	last int64   // the ID with which the previous turn ended
+}
+
+// next returns up to n IDs, skipping those in the sorted list skip.
+func (r *rota) next(n int, skip []int64) (ids []int64) {
+	start, _ := slices.BinarySearch(r.ids, r.last+1)
+	for i := 0; i < len(r.ids) && len(ids) < n; i++ {
+		r.last = r.ids[(start+i)%len(r.ids)]
+		if _, skipped := slices.BinarySearch(skip, r.last); !skipped {
+			ids = append(ids, r.last)
+		}
+	}
+	return ids
+}
+
+// want sets the leases to poll in every round, and all leases, which take turns. Both lists must be
+// sorted.
+func (t *leaseTable) want(ids, all []int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.wanted = ids
+	t.wanted.ids, t.all.ids = ids, all
 }
 
 // nextBatch returns the leases to read in the next round.
 func (t *leaseTable) nextBatch() []int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if len(t.wanted) <= maxLeases {
-		return t.wanted
-	}
-	i, _ := slices.BinarySearch(t.wanted, t.last+1)
-	batch := slices.Concat(t.wanted[i:], t.wanted[:i])[:maxLeases]
-	t.last = batch[maxLeases-1]
-	return batch
+	batch := t.wanted.next(maxLeases, nil)
+	return append(batch, t.all.next(min(maxOthers, maxLeases-len(batch)), t.wanted.ids)...)
 }
 
 // store records the outcome of a round.
@@ -57,8 +75,8 @@ func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err err
 	if t.err = err; err != nil {
 		return
 	}
-	lifetimes := make(map[int64]state.Lifetime, len(t.wanted))
-	for _, id := range t.wanted {
+	lifetimes := make(map[int64]state.Lifetime, len(t.wanted.ids))
+	for _, id := range t.wanted.ids {
 		if l, ok := t.lifetimes[id]; ok {
 			lifetimes[id] = l
 		}

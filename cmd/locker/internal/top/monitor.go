@@ -110,7 +110,7 @@ func (m *monitor) frame(v *view, width, height int) string {
 	}
 	m.checkHealth(v, now)
 	frame := v.frame(width, height, now)
-	m.leases.want(v.visibleLeases())
+	m.leases.want(v.visibleLeases(), v.allLeases)
 	if !wasLoaded && m.shown.loaded() {
 		syncutil.Notify(m.firstRows)
 	}

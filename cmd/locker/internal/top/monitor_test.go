@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
@@ -160,7 +161,7 @@ func TestLeaseTable_TakesTurns(t *testing.T) {
 	for id := range int64(2*maxLeases + 1) {
 		ids = append(ids, id+1)
 	}
-	table.want(ids)
+	table.want(ids, ids)
 	for range 3 {
 		batch, read := table.nextBatch(), lifetimes{}
 		require.Len(t, batch, maxLeases)
@@ -171,6 +172,33 @@ func TestLeaseTable_TakesTurns(t *testing.T) {
 	}
 	all, _, _ := table.load()
 	require.Len(t, all, len(ids))
+}
+
+// An unresponsive holder is found even if its row is off the screen, at a bounded cost.
+func TestMonitor_UnresponsiveOffScreen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		etcd := server.Etcd()
+		hold := func(name string, ttl int64) {
+			lease, err := etcd.Grant(t.Context(), ttl) // never renewed
+			require.NoError(t, err)
+			_, err = etcd.Put(t.Context(), name, "web", clientv3.WithLease(lease.ID))
+			require.NoError(t, err)
+		}
+		for i := range 100 {
+			hold(fmt.Sprint("healthy-", i), 3600)
+		}
+		hold("dead", 60)
+		r := newRig(t, server, "")
+		require.NotContains(t, r.after(20*time.Second), "dead")
+		require.Len(t, r.leases.nextBatch(), 22+maxOthers)
+		require.Regexp(t, `^[\d:]+\|101 held, 0 waiting\|1 unresponsive\|.*\n.*\ndead\|web\|.*unresponsive`, r.after(24*time.Second))
+		r.view.scroll(toEnd)
+		for range 10 {
+			require.Contains(t, r.after(time.Second), "|1 unresponsive|")
+		}
+		require.NotContains(t, r.after(10*time.Second), "unresponsive")
+	})
 }
 
 func TestMonitor_Detached(t *testing.T) {

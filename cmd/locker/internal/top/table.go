@@ -3,6 +3,8 @@ package top
 import (
 	"fmt"
 	"strings"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 )
 
 const (
@@ -16,12 +18,14 @@ const (
 )
 
 const (
-	gutter  = 2  // terminal columns between two cells
-	minName = 10 // a narrower name is useless, so other columns are dropped first
+	gutter    = 2  // terminal columns between two cells
+	minName   = 10 // a narrower name is useless, so other columns are dropped first
+	minWaiter = 8  // enough to recognize a waiter's host or the end of its pod name
 )
 
 // A cell is drawn as head+note+text+tail. If that is too wide, note is omitted and then text is
-// shortened. Counts and ages belong in head or tail, which are never cut.
+// shortened. tail is omitted if it would leave too little of text. Counts and ages belong in head
+// or tail, which are never cut.
 type cell struct{ head, note, text, tail string }
 
 type line [numColumns]cell
@@ -31,18 +35,22 @@ var titles = line{{head: "NAME"}, {head: "HOLDER"}, {head: "HELD"}, {head: "WAIT
 // weights are the proportions in which the columns share a narrow screen.
 var weights = [numColumns]int{nameColumn: 4, holderColumn: 4, heldColumn: 1, waitingColumn: 3, renewedColumn: 1, lastRunColumn: 1}
 
+// leastText is how far the text in each column may be shortened before another column is dropped.
+var leastText = [numColumns]int{nameColumn: minName, holderColumn: 1, waitingColumn: minWaiter}
+
 // dropOrder lists the columns that a narrow screen can do without, the least important one first.
 var dropOrder = []int{lastRunColumn, heldColumn, waitingColumn, renewedColumn, holderColumn}
 
-func (c cell) fixedWidth() int { return textWidth(c.head) + textWidth(c.tail) }
-
 func (c cell) fit(columns int) string {
-	if whole := c.head + c.note + c.text + c.tail; textWidth(whole) <= columns {
+	if whole := c.head + c.note + c.text + c.tail; show.Width(whole) <= columns {
 		return whole
 	}
-	text := c.head + shorten(c.text, columns-c.fixedWidth()) + c.tail
-	if textWidth(text) > columns {
-		return ellipsis
+	if columns-show.Width(c.head+c.tail) < min(show.Width(c.text), minWaiter) {
+		c.tail = ""
+	}
+	text := c.head + show.Shorten(c.text, columns-show.Width(c.head+c.tail)) + c.tail
+	if show.Width(text) > columns {
+		return show.Ellipsis
 	}
 	return text
 }
@@ -65,14 +73,13 @@ func newLayout(lines []line, width int) layout {
 	var full, least layout
 	for _, l := range lines {
 		for i, c := range l {
-			fixed, text := c.fixedWidth(), min(textWidth(c.note+c.text), width)
-			full[i], least[i] = max(full[i], fixed+text), max(least[i], fixed+min(text, 1))
+			head, text := show.Width(c.head), min(show.Width(c.note+c.text), width)
+			full[i], least[i] = max(full[i], head+text+show.Width(c.tail)), max(least[i], head+min(text, leastText[i]))
 		}
 	}
-	least[nameColumn] = max(least[nameColumn], min(full[nameColumn], minName))
 	for i, title := range titles {
 		if i != lastRunColumn || full[i] > 0 { // without jobs, the space is better spent on names
-			full[i], least[i] = max(full[i], title.fixedWidth()), max(least[i], title.fixedWidth())
+			full[i], least[i] = max(full[i], len(title.head)), max(least[i], len(title.head))
 		}
 	}
 	for _, i := range dropOrder {

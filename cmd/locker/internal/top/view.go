@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // After a character is written to the last column, the cursor stays on it, and either erase
@@ -24,9 +25,16 @@ type view struct {
 	stale     string    // why the rows may be out of date; "" if they are current
 	confirmed time.Time // when the rows were last known to be current
 
-	loaded bool
-	rows   []*row
-	totals string
+	loaded    bool
+	folded    []*row // in the order of fold
+	totals    string
+	allLeases []int64 // sorted; the leases that need keepalives
+
+	// The result of putTroubleFirst, which is out of date if rows is nil:
+	rows         []*row
+	trouble      string  // for the status line; "" if there is none
+	unresponsive []int64 // sorted; the leases that it took into account
+
 	first  int // the index of the top row on the screen
 	height int // the lines available for rows
 }
@@ -35,6 +43,7 @@ type view struct {
 // replicas announce themselves and keys without a lease don't.
 func (v *view) setRows(rows []*row) {
 	var held, waiting, stuck int
+	v.allLeases = slices.DeleteFunc(leasesOf(rows), keys.IsDetached)
 	for _, r := range rows {
 		if waiting += len(r.waiters); r.kind == blocked {
 			stuck++
@@ -42,10 +51,48 @@ func (v *view) setRows(rows []*row) {
 			held += len(r.holders)
 		}
 	}
-	v.loaded, v.rows, v.totals = true, rows, fmt.Sprintf("%d held, %d waiting", held, waiting)
+	v.loaded, v.folded, v.rows, v.totals = true, rows, nil, fmt.Sprintf("%d held, %d waiting", held, waiting)
 	if stuck > 0 {
 		v.totals += fmt.Sprintf(", %d blocked", stuck)
 	}
+}
+
+// putTroubleFirst orders the rows so that those with an unresponsive holder come first, followed by
+// failing jobs, and counts both kinds.
+func (v *view) putTroubleFirst() {
+	var ids []int64
+	for id, l := range v.lifetimes {
+		if _, inUse := slices.BinarySearch(v.allLeases, id); inUse && l.Unresponsive() {
+			ids = append(ids, id)
+		}
+	}
+	if slices.Sort(ids); v.rows != nil && slices.Equal(ids, v.unresponsive) {
+		return
+	}
+	var unresponsive, failing, rest []*row
+	failures := 0
+	for _, r := range v.folded {
+		isFailing := !r.job.FailingSince.IsZero()
+		if isFailing {
+			failures++
+		}
+		switch {
+		case len(ids) > 0 && slices.ContainsFunc(r.members(), func(c client) bool { return v.lifetimes[c.lease].Unresponsive() }):
+			unresponsive = append(unresponsive, r)
+		case isFailing:
+			failing = append(failing, r)
+		default:
+			rest = append(rest, r)
+		}
+	}
+	var counts []string
+	if len(unresponsive) > 0 {
+		counts = append(counts, fmt.Sprintf("%d unresponsive", len(unresponsive)))
+	}
+	if failures > 0 {
+		counts = append(counts, fmt.Sprintf("%d failing", failures))
+	}
+	v.rows, v.trouble, v.unresponsive = slices.Concat(unresponsive, failing, rest), strings.Join(counts, ", "), ids
 }
 
 // scroll moves the rows, but not past either end.
@@ -69,9 +116,17 @@ func (v *view) scroll(a action) {
 
 func (v *view) visible() []*row { return v.rows[v.first:min(len(v.rows), v.first+v.height)] }
 
-// visibleLeases returns the sorted leases of the rows in the last frame, including folded members.
-func (v *view) visibleLeases() (ids []int64) {
-	for _, r := range v.visible() {
+// visibleLeases returns the sorted leases of the rows in the last frame. It includes unresponsive
+// holders that are off the screen, because the status line counts them.
+func (v *view) visibleLeases() []int64 {
+	ids := append(leasesOf(v.visible()), v.unresponsive...)
+	slices.Sort(ids)
+	return slices.Compact(ids)
+}
+
+// leasesOf returns the sorted leases of rows, including those of folded members.
+func leasesOf(rows []*row) (ids []int64) {
+	for _, r := range rows {
 		for _, c := range r.members() {
 			ids = append(ids, c.lease)
 		}
@@ -82,6 +137,7 @@ func (v *view) visibleLeases() (ids []int64) {
 
 // frame returns the output that redraws a terminal of the given size.
 func (v *view) frame(width, height int, now time.Time) string {
+	v.putTroubleFirst()
 	v.height = max(1, height-2)
 	v.scroll(none)
 	lines := v.lines(now)
@@ -117,7 +173,7 @@ func (v *view) lines(now time.Time) (lines []line) {
 func (v *view) status(width int, now time.Time) string {
 	text := now.Format(time.TimeOnly)
 	add := func(part string) {
-		if textWidth(text)+gutter+textWidth(part) <= width {
+		if show.Width(text)+gutter+show.Width(part) <= width {
 			text += strings.Repeat(" ", gutter) + part
 		}
 	}
@@ -130,17 +186,20 @@ func (v *view) status(width int, now time.Time) string {
 			text += age
 		}
 		add(v.totals)
-		if room := width - textWidth(text) - gutter; textWidth(v.stale) <= room {
+		if room := width - show.Width(text) - gutter; show.Width(v.stale) <= room {
 			add(v.stale)
 		} else if room > minName {
-			add(prefixWithin(v.stale, room-1) + ellipsis)
+			add(show.PrefixWithin(v.stale, room-1) + show.Ellipsis)
 		}
 	default:
 		add(v.totals)
+		if v.trouble != "" {
+			add(v.trouble)
+		}
 	}
 	if len(v.rows) > v.height {
 		add(fmt.Sprintf("rows %d-%d of %d", v.first+1, v.first+len(v.visible()), len(v.rows)))
 	}
 	add("q: quit")
-	return prefixWithin(text, width)
+	return show.PrefixWithin(text, width)
 }

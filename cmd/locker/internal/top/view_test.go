@@ -16,6 +16,7 @@ import (
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/shelltest"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
@@ -47,7 +48,7 @@ func paint(t *testing.T, frame string, width int) (lines []string) {
 				continue
 			}
 			r, size := utf8.DecodeRuneInString(text)
-			w := runeWidth(r)
+			w := show.Width(string(r))
 			if unicode.IsControl(r) || cursor+w > width {
 				t.Fatalf("%q doesn't belong in column %d of %d: %q", r, cursor+1, width, frame)
 			}
@@ -129,15 +130,15 @@ func TestView_Rows(t *testing.T) {
 		0xc0: renewedAgo(4), 0xc2: renewedAgo(2), 0xd1: renewedAgo(1), 0xd2: renewedAgo(9), 0xf: {},
 	}
 	require.Equal(t, []string{
-		"02:03:00|8 held, 4 waiting, 1 blocked|q: quit",
+		"02:03:00|8 held, 4 waiting, 1 blocked|2 unresponsive|q: quit",
 		"NAME|HOLDER|HELD|WAITING|RENEWED|LAST RUN",
 		"doc|2 readers: r2|>3m|2: writer w >3m|unresponsive 11s",
+		"feed|2/4: f2|>3m|unresponsive 9s",
 		"pool|2 slots|>3m|1: p3 >3m|4s ago",
 		"|#0|p0|>3m|4s ago",
 		"|#2|p2|>3m|2s ago",
 		"stuck|no lease: x|1: e >3m|never",
 		"old|a|>3m|unknown|tick 2h ago",
-		"feed|2/4: f2|>3m|unresponsive 9s",
 		"new|n|2m|expired",
 		"backup|last: db-2|3m ago",
 		"mail|tick 52",
@@ -162,9 +163,34 @@ func TestView_Detached(t *testing.T) {
 		day:  {Granted: 72 * time.Hour, Left: 23 * time.Hour, Age: 49 * time.Hour, Detached: true},
 	}
 	lines := screen(t, v, 80, 24, 3*time.Minute)
-	require.Regexp(t, `^main\S+db\|detached: \S+\|>3m\|1: \S+ >3m\|expires in 365d\|tick 2h ago$`, lines[2])
+	require.Regexp(t, `^main\S+db\|detached: \S+\|>3m\|1: db-\S+:815\|expires in 365d\|tick 2h ago$`, lines[2])
 	require.Regexp(t, `^doc\|detached: \S+\|>3m\|expires in 23h00m$`, lines[3])
 	require.Equal(t, "new|detached: bob|>3m", lines[4])
+}
+
+// In 80 columns, a waiter is recognizable even if every column is in use, and trouble comes first.
+func TestView_Trouble(t *testing.T) {
+	failure := keys.Record{}.Fail(keys.Attempt{Tick: epoch, Ended: epoch, Outcome: keys.Failed}).Puts("report", keys.RecordKeys)[0].GetRequestPut()
+	v := viewOf(mirrorOf(
+		kv("shop/locks/orders/1234567", "orders-7d9f8b6c5d-abcde:1", 1, 1),
+		kv("backup", "db-2:4711", 2, 2), kv("backup/.waiting/3", "db-1:220", 3, 3),
+		kv(string(failure.Key), string(failure.Value), 4, 0), kv("frozen", "web-1:17", 5, 4),
+	))
+	v.lifetimes = lifetimes{1: renewedAgo(1), 2: renewedAgo(2), 4: renewedAgo(11)}
+	require.Equal(t, []string{
+		"02:03:00|3 held, 1 waiting|1 unresponsive, 1 failing|q: quit",
+		"NAME|HOLDER|HELD|WAITING|RENEWED|LAST RUN",
+		"frozen|web-1:17|>3m|unresponsive 11s",
+		"report|failing 3m",
+		"backup|db-2:4711|>3m|1: db-1:220|2s ago",
+		"shop/lo…1234567|orders…abcde:1|>3m|1s ago",
+	}, screen(t, v, 80, 24, 3*time.Minute))
+
+	v.lifetimes[4] = renewedAgo(0)
+	lines := screen(t, v, 80, 24, 3*time.Minute)
+	require.Equal(t, "02:03:00|3 held, 1 waiting|1 failing|q: quit", lines[0])
+	require.Equal(t, "backup|db-2:4711|>3m|1: db-1:220|2s ago", lines[3])
+	require.Contains(t, lines[5], "frozen")
 }
 
 // A writer waits from when it joins the queue, and holds the lock from when the last reader leaves.
@@ -192,7 +218,7 @@ func TestView_FullLineKeepsItsLastCharacter(t *testing.T) {
 	))
 	for _, height := range []int{3, 24} { // as the last line of the screen, and above blank lines
 		line := paint(t, v.frame(80, height, epoch), 80)[2]
-		require.Equal(t, 80, textWidth(line))
+		require.Equal(t, 80, show.Width(line))
 		require.Regexp(t, `^shop/\S*…\S*/1  db-2\S*:4711 .* tick 4711$`, line)
 	}
 }

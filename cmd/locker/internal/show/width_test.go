@@ -1,4 +1,4 @@
-package top
+package show
 
 import (
 	"testing"
@@ -21,6 +21,6 @@ func TestShorten(t *testing.T) {
 		{"a\u0301b\u0301c\u0301d\u0301", 3, "a\u0301…d\u0301"},
 		{"\u1112\u1161\u11ab", 2, "\u1112\u1161\u11ab"},
 	} {
-		require.Equal(t, test.want, shorten(test.text, test.columns))
+		require.Equal(t, test.want, Shorten(test.text, test.columns))
 	}
 }

@@ -1,4 +1,4 @@
-package top
+package show
 
 import (
 	"unicode"
@@ -7,7 +7,8 @@ import (
 	"golang.org/x/text/width"
 )
 
-const ellipsis = "…"
+// Ellipsis marks text that was cut to fit.
+const Ellipsis = "…"
 
 // runeWidth returns how many terminal columns r occupies.
 func runeWidth(r rune) int {
@@ -25,29 +26,29 @@ func runeWidth(r rune) int {
 	return 1
 }
 
-// textWidth returns how many terminal columns text occupies.
-func textWidth(text string) (n int) {
+// Width returns how many terminal columns text occupies.
+func Width(text string) (n int) {
 	for _, r := range text {
 		n += runeWidth(r)
 	}
 	return n
 }
 
-// shorten fits text into a number of columns by replacing its middle with an ellipsis. Names and
+// Shorten fits text into a number of columns by replacing its middle with an ellipsis. Names and
 // holders tend to differ at the end, so the end gets any odd column.
-func shorten(text string, columns int) string {
-	if textWidth(text) <= columns {
+func Shorten(text string, columns int) string {
+	if Width(text) <= columns {
 		return text
 	}
 	if columns < 1 {
 		return ""
 	}
-	head := prefixWithin(text, (columns-1)/2)
-	return head + ellipsis + suffixWithin(text, columns-1-textWidth(head))
+	head := PrefixWithin(text, (columns-1)/2)
+	return head + Ellipsis + suffixWithin(text, columns-1-Width(head))
 }
 
-// prefixWithin returns the longest prefix of text that fits into a number of columns.
-func prefixWithin(text string, columns int) string {
+// PrefixWithin returns the longest prefix of text that fits into a number of columns.
+func PrefixWithin(text string, columns int) string {
 	for i, r := range text {
 		if columns -= runeWidth(r); columns < 0 {
 			return text[:i]
