@@ -44,9 +44,10 @@ const (
 // described and not OK.
 func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job string) string) (Status, string) {
 	type finding struct {
-		name   string
-		status Status
-		text   string
+		name    string
+		status  Status
+		text    string
+		failing bool
 	}
 	var findings []finding
 	longest := time.Duration(0)
@@ -54,7 +55,7 @@ func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job
 		limit := cmp.Or(within, limitOf(j))
 		longest = max(longest, limit)
 		if status, text := judge(j, now, limit); status != OK || j.Failing() != "" || len(jobs) == 1 {
-			findings = append(findings, finding{j.Name, status, text})
+			findings = append(findings, finding{j.Name, status, text, j.Failing() != ""})
 		}
 	}
 	switch {
@@ -76,9 +77,25 @@ func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job
 	}
 	text := strings.Join(texts, "; ")
 	if len(findings) > maxShown {
-		text = fmt.Sprintf("%d of %d jobs are late or failing: %s; and %d more", len(findings), len(jobs), text, len(findings)-maxShown)
+		worst, n := findings[0].status, 0
+		for _, f := range findings {
+			if f.status == worst || worst == Critical && f.failing {
+				n++
+			}
+		}
+		text = fmt.Sprintf("%s: %s; and %d more", headline(worst, n, len(jobs)), text, len(findings)-maxShown)
 	}
 	return findings[0].status, text
+}
+
+// headline says how many of the jobs are in the state that the status reports.
+func headline(status Status, n, total int) string {
+	verb := "are"
+	if n == 1 {
+		verb = "is"
+	}
+	state := map[Status]string{OK: "failing but not late yet", Critical: "late or failing", Unknown: "in an unknown state"}[status]
+	return fmt.Sprintf("%d of %d jobs %s %s", n, total, verb, state)
 }
 
 // limitOf returns the default for -within.
@@ -89,12 +106,24 @@ func limitOf(j job.Job) time.Duration {
 	return max(defaultWithin, j.Next.Add(grace).Sub(j.Tick))
 }
 
+// deadline returns the time after which a job is critical unless it succeeds again. It is zero if
+// the job is critical regardless of the time, or if the time of its last success is unknown.
+func deadline(j job.Job, within time.Duration) time.Time {
+	switch {
+	case !j.End().IsZero():
+		return j.End().Add(within)
+	case !j.HasSucceeded() && j.Failing() == "" && !j.Next.IsZero(): // a new schedule
+		return j.Next.Add(grace)
+	}
+	return time.Time{}
+}
+
 // judge returns one job's status and the reason for it.
 func judge(j job.Job, now time.Time, within time.Duration) (status Status, text string) {
 	j.Name, j.Success.Value = shorten(j.Name, maxText), shorten(j.Success.Value, maxText)
 	name, last, end := show.Text(j.Name), j.SuccessPhrase(), j.End()
-	switch age := now.Sub(end); {
-	case !j.HasSucceeded() && j.Failing() == "" && now.Before(j.Next.Add(grace)):
+	switch age, late := now.Sub(end), now.After(deadline(j, within)); {
+	case !j.HasSucceeded() && !late:
 		status, text = Unknown, fmt.Sprintf("%s has not succeeded yet; its first tick is at %s", name, job.ShowTime(j.Next))
 	case !j.HasSucceeded():
 		status, text = Critical, fmt.Sprintf("%s has never succeeded", name)
@@ -102,7 +131,7 @@ func judge(j job.Job, now time.Time, within time.Duration) (status Status, text 
 		status, text = Unknown, fmt.Sprintf("%s last succeeded %s, at an unknown time", name, last)
 	case age < -keys.MaxAhead:
 		status, text = Unknown, fmt.Sprintf("%s last succeeded %s, which is in the future; check the clocks", name, last)
-	case age > within:
+	case late:
 		status, text = Critical, fmt.Sprintf("%s is late: last succeeded %s ago, %s", name, show.Duration(age), last)
 	case j.Success.Ended.IsZero():
 		status, text = OK, fmt.Sprintf("%s last succeeded %s", name, last)

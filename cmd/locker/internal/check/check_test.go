@@ -128,14 +128,33 @@ func TestJobs_MissingPermission(t *testing.T) {
 	j := job.Job{Name: "db", Record: tickOnly(day), Denied: 2}
 	const says = "no permission to read db/.once/run, so age is measured from the tick; grant access to the prefix db/.once"
 	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), says)
-	require.Contains(t, Metrics([]job.Job{j}), "\n# "+says+"\n")
+	require.Contains(t, Metrics([]job.Job{j}, now, 0), "\n# "+says+"\n")
 	j.Denied = 1
 	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), "no permission to read db/.once/status")
 }
 
+// The headline counts the jobs that are in the state that the status reports.
+func TestJobs_Headline(t *testing.T) {
+	failing, unknown, late := job.Job{Record: failed(ended(now), keys.Failed)}, job.Job{Record: tickOnly(time.Unix(0, 1))}, job.Job{}
+	for want, jobs := range map[string][]job.Job{
+		"OK: 4 of 4 jobs are failing but not late yet: ": {failing, failing, failing, failing},
+		"UNKNOWN: 1 of 4 jobs is in an unknown state: ":  {failing, failing, failing, unknown},
+		"CRITICAL: 2 of 4 jobs are late or failing: ":    {unknown, unknown, failing, late},
+	} {
+		require.Regexp(t, "^"+want+".*; and 1 more$", Line(Jobs(jobs, now, 0, free)))
+	}
+}
+
 // Names are escaped, and an unknown time is 0 so that it raises an alert.
 func TestMetrics(t *testing.T) {
-	require.Equal(t, `# HELP locker_job_finished_timestamp_seconds Unix time of the job's last successful run, or 0 if unknown.
+	require.Equal(t, `# HELP locker_job_deadline_timestamp_seconds Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.
+# TYPE locker_job_deadline_timestamp_seconds gauge
+locker_job_deadline_timestamp_seconds{lock="db"} 1769920260
+locker_job_deadline_timestamp_seconds{lock="\"a\\\"b\\n\""} 0
+locker_job_deadline_timestamp_seconds{lock="number"} 0
+locker_job_deadline_timestamp_seconds{lock="started"} 0
+locker_job_deadline_timestamp_seconds{lock="wrong clock"} 0
+# HELP locker_job_finished_timestamp_seconds Unix time of the job's last successful run, or 0 if unknown.
 # TYPE locker_job_finished_timestamp_seconds gauge
 locker_job_finished_timestamp_seconds{lock="db"} 1769826660
 locker_job_finished_timestamp_seconds{lock="\"a\\\"b\\n\""} 0
@@ -144,6 +163,25 @@ locker_job_finished_timestamp_seconds{lock="started"} 0
 locker_job_finished_timestamp_seconds{lock="wrong clock"} 0
 `, Metrics([]job.Job{
 		{Name: "db", Record: ended(day.Add(151 * time.Minute))}, {Name: "a\"b\n"}, {Name: "number", Record: tickOnly(time.Unix(0, 52))},
-		{Name: "started", Record: keys.Record{Tick: day}}, {Name: "wrong clock", Record: ended(time.Now().AddDate(1, 0, 0))},
-	}))
+		{Name: "started", Record: keys.Record{Tick: day}}, {Name: "wrong clock", Record: ended(now.AddDate(1, 0, 0))},
+	}, now, 0))
+}
+
+// The documented alert, time() > deadline, fires exactly when the check is critical.
+func TestMetrics_AgreeWithStatus(t *testing.T) {
+	started, weekly := keys.Record{Tick: now, Next: now.Add(12 * time.Hour)}, ended(now)
+	weekly.Next = day.AddDate(0, 0, 7)
+	for _, record := range []keys.Record{{}, ended(now), weekly, tickOnly(day), started, failed(started, keys.Failed), failed(ended(now), keys.Failed)} {
+		for _, within := range []time.Duration{0, 3 * time.Hour, 100 * time.Hour} {
+			jobs := []job.Job{{Name: "db", Record: record}}
+			var deadline int64
+			_, sample, _ := strings.Cut(Metrics(jobs, now, within), `locker_job_deadline_timestamp_seconds{lock="db"}`)
+			_, err := fmt.Sscan(sample, &deadline)
+			require.NoError(t, err)
+			for at := now; at.Before(now.AddDate(0, 0, 8)); at = at.Add(20 * time.Minute) {
+				status, text := Jobs(jobs, at, within, free)
+				require.Equal(t, status == Critical, at.Unix() > deadline, text)
+			}
+		}
+	}
 }
