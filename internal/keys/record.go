@@ -9,9 +9,9 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// A Record is what etcd stores about a job. It is written only while the job's lock is held, and
-// its JSON encoding is the value of the [Status] key. A time that is unknown or doesn't apply is
-// zero.
+// A Record is what etcd stores about a job. Its JSON encoding is the value of the [Status] key. A
+// time that is unknown or doesn't apply is zero. Only the holder of the job's lock writes a record,
+// except that the CLI adds a failure to an unchanged record if it cannot start the job's command.
 type Record struct {
 	// Tick is the value of the [Tick] key: no tick up to this one is due. It does not imply
 	// success, because Schedule also advances it when it first starts and after a panic.

@@ -21,23 +21,17 @@ func TestDetached(t *testing.T) {
 	attached := c.Lock(name, "alice", nil)
 	token, err := attached.Detach(t.Context(), 365*24*time.Hour)
 	require.NoError(t, err)
-	expect := func(status int, output string, args ...string) {
-		t.Helper()
-		p := start(t, machines, args...)
-		require.Equal(t, status, p.status(t), args)
-		require.Regexp(t, output, p.all(t))
-	}
 	const note = `, detached, expires in 36[45]d`
-	expect(75, `is held by alice`+note+`\n$`, "run", "-try", name, "--", "true")
-	expect(0, `  held by alice`+note+`\n$`, "list", "-clients", name)
-	expect(0, `"detached":true,"expires_in":3153\d{4}}\n$`, "list", "-json", name)
-	expect(0, `WAITING\n\S+ +alice +\d+ +[0-9a-f]{16} +0\n$`, "list", name)
+	expect(t, 75, `is held by alice`+note+`\n$`, "run", "-try", name, "--", "true")
+	expect(t, 0, `  held by alice`+note+`\n$`, "list", "-clients", name)
+	expect(t, 0, `"detached":true,"expires_in":3153\d{4}}\n$`, "list", "-json", name)
+	expect(t, 0, `WAITING\n\S+ +alice +\d+ +[0-9a-f]{16} +0\n$`, "list", name)
 
 	waiter := start(t, machines, "run", "-value", "bob", name, "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"bob"`)
-	expect(64, fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token), "release", name)
-	expect(75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
-	expect(0, `, detached\), and 1 wait for it; it was taken away\n$`, "release", "-force", "-token", fmt.Sprint(token), name)
+	expect(t, 64, fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token), "release", name)
+	expect(t, 75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
+	expect(t, 0, `, detached\), and 1 wait for it; it was taken away\n$`, "release", "-force", "-token", fmt.Sprint(token), name)
 	require.Zero(t, waiter.status(t))
 	require.ErrorIs(t, c.Release(t.Context(), name, token), locker.ErrLost)
 }

@@ -43,13 +43,38 @@ func TestFinished(t *testing.T) {
 }
 
 // After a minute, `locker run` terminates the remaining background jobs, and suggests how to avoid
-// that.
+// that. A run with a tick then fails, even if its command succeeded.
 func TestFinished_Endless(t *testing.T) {
 	t.Parallel()
-	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 & exit 3")
-	etcdtest.ReceiveWithin(t, p.ended, time.Minute+soon)
-	require.Equal(t, 3, p.status(t))
-	require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", p.all(t))
+	name := etcdtest.NewName()
+	t.Cleanup(func() { forget(t, name) })
+	for status, p := range map[int]*process{
+		0:  start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 &"),
+		3:  start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 & exit 3"),
+		70: start(t, machines, "run", "-every", "24h", name, "--", "sh", "-c", "sleep 300 &"),
+	} {
+		etcdtest.ReceiveWithin(t, p.ended, time.Minute+soon)
+		require.Equal(t, status, p.status(t))
+		require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", p.all(t))
+	}
+	expect(t, 2, "has never succeeded, failing since", "check", name)
+}
+
+// A job also fails if a signal cuts its background work short, but not if it merely leaves a daemon
+// behind, as gpg and ssh do.
+func TestFinished_Tick(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	t.Cleanup(func() { forget(t, name) })
+	p := start(t, machines, "run", "-once", "1", name, "--", "sh", "-c", `trap 'exit 0' TERM; (trap '' TERM; echo ready; exec sleep 300) & wait`)
+	p.awaitOutput(t, "ready")
+	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	require.Equal(t, 70, p.status(t))
+	require.Contains(t, p.all(t), "its background jobs had to be terminated")
+	expect(t, 2, "has never succeeded, failing since", "check", name)
+
+	expect(t, 0, "terminated processes", "run", "-once", "1", name, "--", "sh", "-c", "setsid sleep 300 &")
+	expect(t, 0, "^OK: [^,]*, at [^,]*$", "check", name)
 }
 
 // Background jobs that outlive the command are guarded just like the command itself.

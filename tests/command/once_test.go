@@ -43,7 +43,7 @@ func TestOnce(t *testing.T) {
 	require.Empty(t, output)
 	require.Zero(t, status)
 	output, status = run("2024-04-30", "echo runs")
-	require.Regexp(t, "^locker: "+name+" already ran for tick 2024-05-01T.*, which is later than 2024-04-30T.*; to run it again: .*$", output)
+	require.Regexp(t, "^locker: "+name+" already ran for tick 2024-05-01T.*, which is later than 2024-04-30T.*; to run it again, omit -once$", output)
 	require.Zero(t, status)
 	output, _ = run("2024-05-02", "echo runs")
 	require.Equal(t, "runs", output)
@@ -58,8 +58,8 @@ func TestOnce_Number(t *testing.T) {
 		{"2024-05-01", "runs\n"},
 		{"9", "runs\n"},
 		{"10", "runs\n"},
-		{"9", "locker: " + name + " already ran for tick 10, which is later than 9; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
-		{"10", "locker: " + name + " already ran for tick 10; to run it again: " + forceRelease() + "\"" + name + "/.once\"\n"},
+		{"9", "locker: " + name + " already ran for tick 10, which is later than 9; to run it again, omit -once; if the recorded tick is wrong, forget the job: " + forceRelease() + "\"" + name + "/.once\"\n"},
+		{"10", "locker: " + name + " already ran for tick 10; to run it again, omit -once\n"},
 		{"2024-05-01", "runs\n"},
 	} {
 		p := start(t, machines, "run", "-verbose", "-once", c.tick, name, "--", "echo", "runs")
@@ -74,7 +74,7 @@ func TestOnce_Week(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
-	for _, c := range []struct{ week, prints string }{{"52", "^runs\n$"}, {"53", "^runs\n$"}, {"53", "^$"}, {"01", "^locker: .* already ran for tick 53, .*, so use -every or a date instead of a week or day number; to run it again: .*\n$"}} {
+	for _, c := range []struct{ week, prints string }{{"52", "^runs\n$"}, {"53", "^runs\n$"}, {"53", "^$"}, {"01", "^locker: .* already ran for tick 53, .*, so use -every or a date instead of a week or day number; to run it again, .*\n$"}} {
 		p := start(t, machines, "run", "-once", c.week, name, "--", "echo", "runs")
 		require.Zero(t, p.status(t))
 		require.Regexp(t, c.prints, p.all(t), c.week)
@@ -228,7 +228,7 @@ func TestOnce_Every(t *testing.T) {
 	require.Zero(t, again.status(t))
 	if began.YearDay() == time.Now().YearDay() {
 		require.Equal(t, 1, ran)
-		require.Contains(t, again.all(t), "to run it again: "+forceRelease()+name+"/.once")
+		require.Regexp(t, "; to run it again, omit -every\n$", again.all(t))
 	}
 }
 

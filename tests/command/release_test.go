@@ -1,7 +1,9 @@
 package command
 
 import (
+	"os"
 	"os/exec"
+	"os/signal"
 	"strings"
 	"testing"
 	"time"
@@ -35,6 +37,32 @@ func TestRelease_Interrupted(t *testing.T) {
 	require.Less(t, time.Since(began), 14*time.Second, "the lock stayed held by the lease of `locker release`")
 	require.Equal(t, 130, p.status(t))
 	require.Contains(t, p.all(t), "it was taken away")
+}
+
+// Closing the terminal, which can send SIGHUP twice and leaves no reader for the output, doesn't
+// keep `locker release -force` from finishing.
+func TestRelease_Hangup(t *testing.T) {
+	t.Parallel()
+	handled := make(chan os.Signal, 1) // so that locker doesn't inherit SIGHUP as ignored
+	signal.Notify(handled, unix.SIGHUP)
+	defer signal.Stop(handled)
+	name, etcd := etcdtest.NewName(), etcdtest.Connect(t, machines)
+	lease, err := etcd.Grant(t.Context(), 300)
+	require.NoError(t, err)
+	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
+	require.NoError(t, err)
+	cmd := exec.Command(program, "release", "-force", name)
+	cmd.Stdout = brokenPipe(t)
+	cmd.Stderr = cmd.Stdout
+	p := launch(t, cmd, machines)
+	for range 2 {
+		awaitList(t, name, `"value":"locker release on `)
+		require.NoError(t, p.Process.Signal(unix.SIGHUP))
+	}
+	_, err = etcd.Revoke(t.Context(), lease.ID)
+	require.NoError(t, err)
+	p.status(t)
+	expect(t, 1, "", "get", name)
 }
 
 // A second Ctrl-C makes `locker release` exit immediately.

@@ -30,6 +30,10 @@ func (u *MissingUnit) Watch(f *flag.Flag) {
 	})
 }
 
+// IsSuspect reports whether the number deserves a warning on standard error. Cron mails any output,
+// so numbers above 24, which are more likely to be seconds, count only if verbose is set.
+func (u MissingUnit) IsSuspect(verbose bool) bool { return u.Hours > 0 && (u.Hours <= 24 || verbose) }
+
 // Warning explains how the number was interpreted.
 func (u MissingUnit) Warning() string {
 	return fmt.Sprintf("-%s %d is in seconds; write %[2]dh for hours, or %[2]ds to silence this warning", u.name, u.Hours)

@@ -6,10 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/signal"
 	"runtime"
 	"runtime/debug"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -27,7 +25,7 @@ func init() { runtime.LockOSThread() }
 // Main is the guard's entry point. Its argument is the file descriptor of a socket to `locker run`,
 // which carries lines of text. The guard reads its options, the command's arguments, and then a
 // stream of orders. It writes back the command's process group ID, and later the signal that
-// terminated the command, if any.
+// terminated the command, or 0, and whether it had to terminate any background jobs.
 func Main(args []string) error {
 	fd, err := strconv.Atoi(strings.Join(args, " "))
 	if err != nil {
@@ -38,7 +36,7 @@ func Main(args []string) error {
 	debug.SetTraceback("crash")
 	// Catch and discard these signals instead of ignoring them, because the command would inherit
 	// an ignored disposition.
-	Notify(make(chan os.Signal, 1), unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT, unix.SIGPIPE, unix.SIGTSTP, unix.SIGTTIN)
+	exit.Notify(make(chan os.Signal, 1), unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT, unix.SIGPIPE, unix.SIGTSTP, unix.SIGTTIN)
 	if err := proc.AdoptOrphans(); err != nil {
 		return fmt.Errorf("set up guard process: %w", err)
 	}
@@ -68,21 +66,12 @@ func Main(args []string) error {
 		return err
 	}
 	fmt.Fprintln(socket, c.group)
-	err = (&supervisor{child: c, orders: orders, leave: leave, deadline: first.deadline}).run()
-	if s := exit.BySignal(0); errors.As(err, &s) {
-		fmt.Fprintln(socket, int(s))
-	}
+	s := supervisor{child: c, orders: orders, leave: leave, deadline: first.deadline}
+	err = s.run()
+	var ended exit.BySignal
+	errors.As(err, &ended)
+	fmt.Fprintln(socket, int(ended), s.cutShort)
 	return err
-}
-
-// Notify is like [signal.Notify], but skips signals that were ignored at startup, such as SIGHUP
-// under nohup, so that the command inherits them as ignored. Go tracks this only for SIGHUP and
-// SIGINT.
-func Notify(c chan<- os.Signal, signals ...os.Signal) {
-	// With an empty list, signal.Notify would relay all signals.
-	if signals = slices.DeleteFunc(signals, signal.Ignored); len(signals) > 0 {
-		signal.Notify(c, signals...)
-	}
 }
 
 // Interval is how often `locker run` compares the locks' remaining time with the grace period and

@@ -95,28 +95,29 @@ func (g *Process) send(o order) {
 	g.cmd.Process.Signal(unix.SIGCONT) // in case the guard is stopped
 }
 
-// Result returns the command's outcome, which is nil if it succeeded. It must be called after the
-// guard has exited.
-func (g *Process) Result() error {
-	switch code := g.cmd.ProcessState.ExitCode(); {
-	case code < 0:
-		return exit.Failure{Status: exit.Other, Text: "the command was killed because its guard process died: " + g.cmd.ProcessState.String()}
-	case code > 0:
-		if _, s := g.responses(); s != 0 {
-			return exit.BySignal(s)
-		}
-		return exit.Failure{Status: code}
+// Result returns the command's outcome, which is nil if it exited with status 0. In that case,
+// cutShort reports whether the guard had to terminate background jobs, as opposed to daemons.
+// Result must be called after the guard has exited.
+func (g *Process) Result() (cutShort bool, err error) {
+	code := g.cmd.ProcessState.ExitCode()
+	if code < 0 {
+		return false, exit.Failure{Status: exit.Other, Text: "the command was killed because its guard process died: " + g.cmd.ProcessState.String()}
 	}
-	return nil
+	switch _, s, cutShort := g.responses(); {
+	case code == 0:
+		return cutShort, nil
+	case s != 0:
+		return false, exit.BySignal(s)
+	}
+	return false, exit.Failure{Status: code}
 }
 
-// responses returns what the guard has written to the socket: the command's process group ID, and
-// the signal that terminated the command, or 0.
-func (g *Process) responses() (group int, s syscall.Signal) {
+// responses returns what the guard has written to the socket; see [Main].
+func (g *Process) responses() (group int, s syscall.Signal, cutShort bool) {
 	text := make([]byte, 40)
 	n, _, _ := unix.Recvfrom(int(g.orders.Fd()), text, unix.MSG_DONTWAIT)
-	fmt.Sscan(string(text[:max(n, 0)]), &group, (*int)(&s))
-	return group, s
+	fmt.Sscan(string(text[:max(n, 0)]), &group, (*int)(&s), &cutShort)
+	return group, s, cutShort
 }
 
 // killTimeout is how long `locker run` waits for killed processes to exit when the locks are lost
@@ -140,7 +141,7 @@ func (g *Process) Stop() {
 
 // killAll kills the command's processes in place of a guard that was itself killed.
 func (g *Process) killAll() {
-	group, _ := g.responses()
+	group, _, _ := g.responses()
 	defer terminal.TakeBack(group, unix.Getpgrp(), g.settings)
 	for end := time.Now().Add(killTimeout); time.Now().Before(end); time.Sleep(time.Millisecond) {
 		left := proc.Family(group, g.spared)

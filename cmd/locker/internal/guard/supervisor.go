@@ -42,9 +42,10 @@ type supervisor struct {
 	hurry       bool // a signal asked the command to exit
 
 	// The shutdown stages of the processes that the command leaves behind:
-	exited time.Duration // when the command exited; 0 while it runs
-	idle   time.Duration // when they stopped working for the command or the wait was cut short, or 0
-	named  bool          // they were sent SIGTERM and listed in a message
+	exited   time.Duration // when the command exited; 0 while it runs
+	idle     time.Duration // when they stopped working for the command or the wait was cut short, or 0
+	named    bool          // they were sent SIGTERM and listed in a message
+	cutShort bool          // some of them were still working for the command at that point
 }
 
 // run returns once the command and all its descendants have exited, or only the command if s.leave
@@ -119,7 +120,7 @@ func (s *supervisor) windDown(now time.Duration) {
 		s.idle = now
 	}
 	if s.idle != 0 && !s.named && now >= s.idle+lingerTimeout {
-		s.named = true
+		s.named, s.cutShort = true, proc.AtWork(s.child.group)
 		s.child.terminateLeftBehind(s.idle >= s.exited+finishTimeout)
 	}
 }

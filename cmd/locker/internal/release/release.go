@@ -19,6 +19,7 @@ import (
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
@@ -35,7 +36,7 @@ import (
 //
 // If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
 // in that state, except on etcd versions whose quota ignores nested transactions.
-func TakeAway(c *connect.Conn, holders []state.Holder) error {
+func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	limit := func() etcd.Limit { return c.Etcd.Within(context.Background()) }
 	ttls, within := map[int64]time.Duration{}, stopGrace
 	for _, id := range state.LeasesOf(holders) {
@@ -50,6 +51,8 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	if err != nil && !full {
 		return c.Explain(err)
 	}
+	interrupted := finishFirst(within)
+	defer func() { err = cmp.Or(err, interrupted()) }()
 	value := "locker release on " + proc.Name(os.Getpid())
 	var gone error
 	taken := 0
@@ -76,7 +79,6 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 	if terminal.Is(os.Stderr) && !full {
 		fmt.Fprintln(os.Stderr, "locker: waiting for the holder to notice the loss; the lock will be free within", within)
 	}
-	interrupted := finishFirst(within)
 	var noticing sync.WaitGroup
 	var stuck atomic.Bool
 	for id, ttl := range ttls {
@@ -95,16 +97,19 @@ func TakeAway(c *connect.Conn, holders []state.Holder) error {
 			return c.Explain(err)
 		}
 	}
-	return interrupted()
+	return nil
 }
 
-// finishFirst keeps this program running after a first SIGINT or SIGTERM, because exiting early
-// would leave the lock held for longer than a dead holder's lease would. A second signal kills the
-// program. interrupted restores the default handling, and returns the first signal, if any, as an
-// error.
+// finishFirst keeps this program running after a signal, because exiting early would leave the lock
+// held for longer than a dead holder's lease would. After the first signal, SIGINT and SIGTERM kill
+// the program. SIGHUP never does, because closing a terminal can send it twice. interrupted
+// restores the default handling, and returns the first signal, if any, as an error.
 func finishFirst(within time.Duration) (interrupted func() error) {
-	signals, done := make(chan os.Signal, 1), make(chan struct{})
-	signal.Notify(signals, os.Interrupt, syscall.SIGTERM)
+	signals, hangups, done := make(chan os.Signal, 1), make(chan os.Signal, 1), make(chan struct{})
+	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
+	exit.Notify(signals, syscall.SIGHUP)
+	// A hangup may also kill the program that reads this one's messages.
+	exit.Notify(hangups, syscall.SIGHUP, syscall.SIGPIPE)
 	var err error // written by the goroutine; read only after listening.Wait
 	var listening sync.WaitGroup
 	listening.Go(func() {
@@ -120,6 +125,7 @@ func finishFirst(within time.Duration) (interrupted func() error) {
 	return func() error {
 		close(done)
 		listening.Wait()
+		signal.Stop(hangups)
 		return err
 	}
 }
@@ -129,8 +135,47 @@ func NewHolderError(h state.Holder) error {
 	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s was not released because its holder has changed", show.Text(cmp.Or(h.RWLock, h.Name)))}
 }
 
-// Delete deletes a key without a lease, unless it has changed since it was read.
-func Delete(c *connect.Conn, h state.Holder) error { return change(c, h, keys.Delete(h.Name)) }
+// Delete deletes a key without a lease, unless it has changed since it was read. It deletes the
+// keys in also along with it, if the user may.
+func Delete(c *connect.Conn, h state.Holder, also ...string) error {
+	ops := []*pb.RequestOp{keys.Delete(h.Name)}
+	for _, key := range also {
+		ops = append(ops, keys.Delete(key))
+	}
+	err := change(c, h, ops...)
+	if len(also) > 0 && exit.StatusOf(err) == exit.NoPermission {
+		return change(c, h, ops[0])
+	}
+	return err
+}
+
+// JobRecord lets NAME/.once stand for a job's whole record. If tick is that key, JobRecord returns
+// the key that shows that the job exists, and the record's other keys. A job that has only failed
+// has no tick, so its status takes that place. For any other key, JobRecord returns tick unchanged.
+func JobRecord(c *connect.Conn, tick state.Holder) (main state.Holder, others []string, err error) {
+	name, _ := keys.JobOf(tick.Name)
+	if tick.Name != keys.Tick(name) {
+		return tick, nil, nil
+	}
+	k, err := state.JobKeys(context.Background(), c, name)
+	if exit.StatusOf(err) == exit.NoPermission { // this user's jobs write only the tick
+		return tick, nil, nil
+	}
+	j, ok := job.Parse(name, k.KVs)
+	if err != nil || !ok || !j.Exists() {
+		return tick, nil, err
+	}
+	main = tick
+	if status := k.KVs[keys.Status(name)]; tick.Token == 0 && j.Tick.IsZero() {
+		main = state.Holder{Holder: keys.Holder{Name: keys.Status(name), Token: status.ModRevision, Lease: status.Lease}}
+	}
+	for key, kv := range k.KVs {
+		if key != main.Name && kv.Lease == 0 {
+			others = append(others, key)
+		}
+	}
+	return main, others, nil
+}
 
 // Detached releases a detached lock and hands it off to the first waiter, unless its token has
 // changed since it was read. Unlike [TakeAway], it doesn't wait, because no client would notice the
@@ -143,11 +188,11 @@ func Detached(c *connect.Conn, h state.Holder) error {
 	return c.Explain(err)
 }
 
-// change applies op, which overwrites or deletes a lock's key, unless the holder has changed.
-func change(c *connect.Conn, h state.Holder, op *pb.RequestOp) error {
+// change applies ops unless the holder has changed. The first one overwrites or deletes its key.
+func change(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
 	r := c.Etcd.CommitAlone(c.Etcd.Within(context.Background()), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),
-		Success: []*pb.RequestOp{op},
+		Success: ops,
 		Failure: []*pb.RequestOp{keys.Get(h.Name)},
 	})
 	if r.Err != nil || r.Value.Succeeded {
@@ -155,7 +200,7 @@ func change(c *connect.Conn, h state.Holder, op *pb.RequestOp) error {
 	}
 	// An earlier attempt of the same request may have made the change. A deletion leaves no trace,
 	// but the holder is gone either way.
-	if put := op.GetRequestPut(); put == nil && r.Pending || put != nil && keys.OrZero(keys.At(r.Value, 0)).Lease == put.Lease {
+	if put := ops[0].GetRequestPut(); put == nil && r.Pending || put != nil && keys.OrZero(keys.At(r.Value, 0)).Lease == put.Lease {
 		return nil
 	}
 	return NewHolderError(h)

@@ -22,6 +22,23 @@ import (
 	"github.com/PumpkinSeed/locker/internal/multilock"
 )
 
+// acquire acquires the locks. A signal interrupts the wait.
+func acquire(settings *connect.Settings, o Options, signals <-chan os.Signal) (h *held, err error) {
+	err = interruptible(signals, func(ctx context.Context) (err error) {
+		h, err = acquireWithRetry(ctx, settings, o)
+		return err
+	})
+	switch {
+	case err == nil:
+		h.signals = signals
+		return h, nil
+	case h != nil: // the signal arrived just as the wait ended
+		h.hurry = true
+		exit.Report(h.releaseAll(), os.Stderr)
+	}
+	return nil, err
+}
+
 // acquireWithRetry connects to etcd and acquires all locks. If it fails, no locks are held. Unless
 // -try is set, it retries after an etcd outage during the wait. With -wait, it also retries the
 // initial connection.

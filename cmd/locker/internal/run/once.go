@@ -28,10 +28,8 @@ func (h *held) runOnce(o Options, run func() error) error {
 	if o.tick.IsZero() {
 		return run()
 	}
-	if job.IsNumber(o.tick) == job.IsNumber(h.job.Tick) && !o.tick.After(h.job.Tick) {
-		if later := o.laterThan(h.job.Tick); later != "" || o.isVerbose() {
-			show.Notice("%s already ran for tick %s%s; to run it again: %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, h.resetCommand(o.names[0]))
-		}
+	if o.isComplete(h.job) {
+		h.explainSkip(o)
 		return nil
 	}
 	began := time.Now()
@@ -53,6 +51,32 @@ func (h *held) runOnce(o Options, run func() error) error {
 		return fmt.Errorf("%s succeeded, but the tick may not have been recorded, so it may run again: %w", o.argv[0], err)
 	}
 	return nil
+}
+
+// isComplete reports whether a job has completed this run's tick or a later one.
+func (o *Options) isComplete(j job.Job) bool {
+	return job.IsNumber(o.tick) == job.IsNumber(j.Tick) && !o.tick.After(j.Tick)
+}
+
+// explainSkip reports that the tick is complete, if the user asked for progress or the skip may be
+// a mistake.
+func (h *held) explainSkip(o Options) {
+	later, flag := o.laterThan(h.job.Tick), "-once"
+	if later == "" && !o.isVerbose() {
+		return
+	}
+	if o.every > 0 {
+		flag = "-every"
+	}
+	if o.from > 0 {
+		flag += " and -from"
+	}
+	advice := "to run it again, omit " + flag
+	// Time catches up with a late date, but a number that is too high blocks the job indefinitely.
+	if later != "" && job.IsNumber(o.tick) {
+		advice += "; if the recorded tick is wrong, forget the job: " + h.resetCommand(o.names[0])
+	}
+	show.Notice("%s already ran for tick %s%s; %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, advice)
 }
 
 // laterThan returns text for a message if the last completed tick is later than this run's, and ""
@@ -140,5 +164,5 @@ func (h *held) readJob(ctx context.Context, o Options) (last job.Job, err error)
 	return last, err
 }
 
-// resetCommand returns the command line that deletes a job's last completed tick.
+// resetCommand returns the command line that deletes a job's record.
 func (h *held) resetCommand(job string) string { return h.Command("release -force", keys.Tick(job)) }

@@ -1,5 +1,5 @@
 // Package run implements `locker run`: it acquires locks, runs a command under a guard process, and
-// releases the locks.
+// releases the locks. It also implements `locker acquire`, which waits for its lock the same way.
 package run
 
 import (
@@ -40,28 +40,34 @@ type Options struct {
 
 // NewOptions defines the flags of run, and returns the options that they set.
 func NewOptions(flags *flag.FlagSet) *Options {
-	o := &Options{busy: exit.Denied}
-	flags.BoolVar(&o.shared, "s", false, "acquire a read lock, shared with other readers (alias -shared)")
+	o := new(Options)
+	o.defineSharedFlags(flags)
+	flags.BoolVar(&o.shared, "s", false, "acquire a read lock, shared by readers (alias -shared)")
 	flags.BoolVar(&o.shared, "shared", false, "")
 	flags.BoolVar(&o.exclusive, "x", false, "acquire a write lock, excluding readers and other writers (aliases -e, -exclusive)")
 	flags.BoolVar(&o.exclusive, "e", false, "")
 	flags.BoolVar(&o.exclusive, "exclusive", false, "")
-	flags.Func("n", "treat NAME as a semaphore with this many `slots`, and acquire one", o.setSlots)
-	flags.Func("wait", "maximum `time` to wait for the lock; 0 is the same as -try (default no limit)", o.setWait)
-	flags.BoolVar(&o.try, "try", false, "fail instead of waiting if the lock is already held")
+	flags.Func("n", "acquire one of this many `slots` of the semaphore NAME", o.setSlots)
 	flags.Func("busy-status", "exit quietly with this `status` if the lock is already held (default 75)", o.setBusy)
 	flags.BoolVar(&o.verbose, "verbose", false, "report progress while waiting (the default on a terminal)")
-	flags.BoolVar(&o.leave, "leave-running", false, "do not kill background processes that COMMAND leaves behind")
-	flags.BoolVar(&o.forceNames, "force-names", false, "accept lock names that look like a mistake, such as ssh HOST")
+	flags.BoolVar(&o.leave, "leave-running", false, "do not kill processes that COMMAND leaves behind")
+	flags.BoolVar(&o.forceNames, "force-names", false, "accept suspicious lock names, such as ssh HOST")
 	flags.Func("once", "run COMMAND only once for this `tick`: a date, a timestamp or an increasing number", o.setTick)
 	flags.Var(&o.every, "every", "run COMMAND only once per `time` interval; 24h is a calendar day, 0 always runs")
 	flags.Var(&o.from, "from", "offset the -every intervals by this `time`; with 12h, days run from noon to noon")
-	flags.StringVar(&o.value, "value", "", "`text` that identifies this holder to other clients (default HOST:PID)")
 	flags.Func("ttl", "`time` until the lock expires if this host dies (default 15s; 1m with -once or -every)", o.setTTL)
 	flags.Var(&o.grace, "grace", "`time` between SIGTERM and SIGKILL when the lock is about to be lost (default -ttl/3)")
 	o.everyUnit.Watch(flags.Lookup("every"))
 	o.fromUnit.Watch(flags.Lookup("from"))
 	return o
+}
+
+// defineSharedFlags defines the flags that run and acquire have in common.
+func (o *Options) defineSharedFlags(flags *flag.FlagSet) {
+	o.busy = exit.Denied
+	flags.Func("wait", "maximum `time` to wait for the lock; 0 is the same as -try (default no limit)", o.setWait)
+	flags.BoolVar(&o.try, "try", false, "fail instead of waiting if the lock is already held")
+	flags.StringVar(&o.value, "value", "", "`text` that identifies this holder (default HOST:PID)")
 }
 
 func (o *Options) setSlots(text string) (err error) {
@@ -111,6 +117,11 @@ func (o *Options) complete(args []string, defaultValue string) error {
 	if err := o.split(args); err != nil {
 		return err
 	}
+	return o.completeFlags(defaultValue)
+}
+
+// completeFlags is complete for options whose names are already set.
+func (o *Options) completeFlags(defaultValue string) error {
 	for _, warning := range o.unitWarnings(o.isVerbose()) {
 		show.Notice("%s", warning)
 	}
@@ -151,8 +162,8 @@ func (o *Options) complete(args []string, defaultValue string) error {
 		return exit.Usagef("-every %v must not be negative", o.every)
 	case o.from < 0 || o.from > 0 && o.from >= o.every:
 		return exit.Usagef("-from must be less than -every and must not be negative")
-	case o.ttl < cli.Duration(2*time.Second) || o.ttl%cli.Duration(time.Second) != 0:
-		return exit.Usagef("-ttl %v must be a whole number of seconds, at least 2", o.ttl)
+	case checkTTL(o.ttl) != nil:
+		return checkTTL(o.ttl)
 	case o.grace < 0:
 		return exit.Usagef("-grace %v must not be negative", o.grace)
 	// The rest of the TTL must leave time for a keepalive and one retry.
@@ -163,16 +174,21 @@ func (o *Options) complete(args []string, defaultValue string) error {
 	return o.completeTick()
 }
 
-// unitWarnings returns warnings for bare numbers that were probably meant as hours. Cron mails any
-// output, so numbers above 24, which are more likely to be seconds, are reported only if verbose is
-// set.
+func checkTTL(ttl cli.Duration) error {
+	if ttl < cli.Duration(2*time.Second) || ttl%cli.Duration(time.Second) != 0 {
+		return exit.Usagef("-ttl %v must be a whole number of seconds, at least 2", ttl)
+	}
+	return nil
+}
+
+// unitWarnings returns warnings for bare numbers that were probably meant as hours.
 func (o *Options) unitWarnings(verbose bool) (warnings []string) {
 	suspects := []cli.MissingUnit{o.everyUnit}
 	if time.Duration(o.fromUnit.Hours)*time.Hour < time.Duration(o.every) { // valid as hours too
 		suspects = append(suspects, o.fromUnit)
 	}
 	for _, u := range suspects {
-		if u.Hours > 0 && (u.Hours <= 24 || verbose) {
+		if u.IsSuspect(verbose) {
 			warnings = append(warnings, u.Warning())
 		}
 	}

@@ -10,7 +10,6 @@ import (
 	"os/signal"
 	"path/filepath"
 	"slices"
-	"sync"
 	"syscall"
 	"time"
 
@@ -24,12 +23,17 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 )
 
-// Run implements `locker run`. If Ctrl-C interrupted the command or the wait, Run kills this
-// program with SIGINT, so that a calling script stops too.
+// Run implements `locker run`.
 func Run(settings *connect.Settings, o Options, args []string) error {
+	return stopScriptOnInterrupt(func() error { return runWithSignals(settings, o, args) })
+}
+
+// stopScriptOnInterrupt calls f. If Ctrl-C interrupted f, it kills this program with SIGINT, so
+// that a calling script stops too.
+func stopScriptOnInterrupt(f func() error) error {
 	interrupts := make(chan os.Signal, 1)
-	guard.Notify(interrupts, unix.SIGINT)
-	err := runWithSignals(settings, o, args)
+	exit.Notify(interrupts, unix.SIGINT)
+	err := f()
 	if s := exit.BySignal(0); errors.As(err, &s) && s == exit.BySignal(unix.SIGINT) && terminal.ForegroundOf(terminal.Controlling()) == unix.Getpgrp() && !signal.Ignored(unix.SIGINT) {
 		terminal.ExitByInterrupt(len(interrupts) > 0)
 	}
@@ -40,14 +44,12 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 	if err := o.complete(args, proc.Name(os.Getpid())); err != nil {
 		return err
 	}
-	if _, err := guard.Executable(o.argv[0]); err != nil {
-		return guard.NotRun(err) // fail before waiting for the locks
+	if _, err := guard.Executable(o.argv[0]); err != nil { // fail without waiting for the locks
+		signal.Reset(unix.SIGINT) // there is nothing to clean up
+		reportUnstartable(settings, o)
+		return guard.NotRun(err)
 	}
-	// Catch SIGPIPE, so that writing a message to a closed pipe doesn't kill this program.
-	signal.Notify(make(chan os.Signal, 1), unix.SIGPIPE)
-	signals := make(chan os.Signal, 16)
-	// SIGABRT is what systemd's watchdog sends.
-	guard.Notify(signals, unix.SIGHUP, unix.SIGINT, unix.SIGQUIT, unix.SIGTERM, unix.SIGABRT)
+	signals := catchSignals()
 	began := false
 	defer func() {
 		if !began {
@@ -58,8 +60,7 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 	if err != nil {
 		return err
 	}
-	held.signals = signals
-	guard.Notify(signals, unix.SIGUSR1, unix.SIGUSR2, unix.SIGCONT, unix.SIGTSTP)
+	exit.Notify(signals, unix.SIGUSR1, unix.SIGUSR2, unix.SIGCONT, unix.SIGTSTP)
 	err = held.runOnce(o, func() error {
 		began = true
 		return held.runCommand(o, signals)
@@ -78,30 +79,6 @@ func reportEmptied() {
 	if file := proc.Emptied(); file != "" {
 		show.Notice("the command did not run, but the shell's redirection already truncated %s; to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'", file)
 	}
-}
-
-// acquire acquires the locks. A signal interrupts the wait.
-func acquire(settings *connect.Settings, o Options, signals <-chan os.Signal) (*held, error) {
-	ctx, cancel := context.WithCancelCause(context.Background())
-	var listening sync.WaitGroup
-	listening.Go(func() {
-		select {
-		case s := <-signals:
-			cancel(exit.BySignal(s.(syscall.Signal)))
-		case <-ctx.Done():
-		}
-	})
-	h, err := acquireWithRetry(ctx, settings, o)
-	cancel(nil)
-	listening.Wait()
-	if interrupted := exit.BySignal(0); errors.As(context.Cause(ctx), &interrupted) {
-		if err == nil {
-			h.hurry = true
-			exit.Report(h.releaseAll(), os.Stderr)
-		}
-		return nil, interrupted
-	}
-	return h, err
 }
 
 // runCommand runs the command, and blocks until it and its descendants have exited. If the locks
@@ -132,7 +109,7 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 		select {
 		case <-g.Exited:
 			if err == nil {
-				err = h.reportSignal(o.argv[0], g.Result())
+				err = h.outcome(o, g)
 			}
 			return err
 		case <-ticks.C:
@@ -151,6 +128,16 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 			return fmt.Errorf("%s was killed%s: %w", o.argv[0], o.sshWarning(), context.Cause(h.lost))
 		}
 	}
+}
+
+// outcome returns the result of a command that the guard has seen to its end. A job's tick must not
+// be completed if some of its work was terminated, even though the command itself succeeded.
+func (h *held) outcome(o Options, g *guard.Process) error {
+	cutShort, err := g.Result()
+	if cutShort && !o.tick.IsZero() {
+		return exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s exited with 0, but its background jobs had to be terminated, so the run counts as failed", o.argv[0])}
+	}
+	return h.reportSignal(o.argv[0], err)
 }
 
 // sshWarning returns a warning if the command is ssh, whose remote command may keep running after

@@ -8,3 +8,5 @@ import (
 )
 
 func Run(*connect.Settings, Options, []string) error { return guard.ErrUnsupported }
+
+func stopScriptOnInterrupt(f func() error) error { return f() }

@@ -87,6 +87,14 @@ func readJobs(ctx context.Context, c *connect.Conn, n int, names ...string) ([]j
 	return jobs, nil
 }
 
+// JobKeys reads the keys of one job's record, for a caller that needs their revisions.
+func JobKeys(ctx context.Context, c *connect.Conn, name string) (Keyspace, error) {
+	kvs, err := c.Etcd.ReadKeys(ctx, keys.OfJob(name)...)
+	k := Keyspace{KVs: map[string]*mvccpb.KeyValue{}}
+	k.Add(kvs)
+	return k, c.Explain(err)
+}
+
 // JobsUnder returns the jobs whose names begin with prefix, sorted by name.
 func JobsUnder(ctx context.Context, c *connect.Conn, prefix string) ([]job.Job, error) {
 	kvs, err := c.Etcd.Scan(ctx, prefix, func(key string) etcd.Need {
