@@ -26,6 +26,7 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 		"check nightly -within 6h weekly":  {"within=6h0m0s", "nightly weekly"},
 		"check -- nightly -prometheus":     {"", "nightly -prometheus"},
 		"check nightly -h":                 {"", "nightly -h"},
+		"acquire a -try":                   {"try=true", "a"},
 		"get a -json --endpoints a:1":      {"json=true", "a"},
 		"watch a -json":                    {"json=true", "a"},
 		"list a -jobs":                     {"jobs=true", "a"},
@@ -68,6 +69,18 @@ func TestDispatch_Suggestions(t *testing.T) {
 
 func TestWithName_UnknownFlag(t *testing.T) {
 	require.ErrorContains(t, stubbed(t, "get", nil).withName([]string{"a", "-pasword=secret"}, nil), `"-pasword" is an unknown flag`)
+}
+
+// The help fits a standard terminal, which would otherwise break lines in the middle of words.
+func TestHelp_Width(t *testing.T) {
+	var help strings.Builder
+	overview(&help)
+	for _, c := range commands() {
+		c.prepare(new(connect.Settings)).help(&help)
+	}
+	for line := range strings.SplitSeq(help.String(), "\n") {
+		require.LessOrEqual(t, len(line), 80, line)
+	}
 }
 
 func TestOverview_ConfigVariable(t *testing.T) {

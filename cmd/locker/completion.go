@@ -18,9 +18,9 @@ func completionCommand() command {
 		name: "completion", offline: true, synopsis: "bash | zsh | fish",
 		summary: "print a shell completion script",
 		description: `
-Prints a script that completes locker's commands and flags. Load it from your shell's startup file,
-for example with eval "$(locker completion bash)" in ~/.bashrc. After --, it completes the command
-to run.`,
+Prints a script that completes locker's commands and flags. Load it from your
+shell's startup file, for example with eval "$(locker completion bash)" in
+~/.bashrc. After --, it completes the command to run.`,
 		setUp: func(*invocation) func([]string) error {
 			return func(args []string) error {
 				scripts := map[string]string{"bash": bashScript, "zsh": zshScript, "fish": fishScript}

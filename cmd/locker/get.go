@@ -21,9 +21,10 @@ var getCommand = command{
 	name: "get", synopsis: "[-json] NAME",
 	summary: "print a lock's value, which identifies its holder",
 	description: `
-Prints the value that the holder stored in the lock, followed by a newline. If readers hold the
-lock, prints one line per reader. On a terminal, a value that contains control characters is quoted.
-Exits with status 1 if the lock is not held.`,
+Prints the value that the holder stored in the lock, followed by a newline. If
+readers hold the lock, prints one line per reader. On a terminal, a value that
+contains control characters is quoted. Exits with status 1 if the lock is not
+held.`,
 	setUp: func(in *invocation) func([]string) error {
 		asJSON := in.own.Bool("json", false, "print one JSON object per holder")
 		return func(args []string) error {

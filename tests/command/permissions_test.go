@@ -22,12 +22,16 @@ func TestPermissions(t *testing.T) {
 		want   string // in the output
 	}{
 		{"run a -- echo ran", readWrite, "a a/.waiting/*", "ran"},
+		{"acquire -ttl 1h b", readWrite, "b b/.waiting/*", "\n"},
 		{"run -n 2 a -- echo ran", readWrite, "a/.slots/*", "ran"},
 		{"run -s a -- echo ran", readWrite, "a/.rw/*", "ran"},
 		{"run -x a -- echo ran", readWrite, "a/.rw/*", "ran"},
 		{"run -every 1h jobs/a -- echo ran", readWrite, "jobs/a jobs/a/.waiting/* jobs/a/.once*", "ran"},
 		{"check jobs/a", read, "jobs/a/.once*", "OK"},
 		{"check jobs/", read, "jobs/*", "OK"},
+		{"release -force jobs/a/.once", readWrite, "jobs/a/.once*", "deleted"},
+		{"run -every 1h jobs/b -- echo ran", readWrite, "jobs/b jobs/b/.waiting/* jobs/b/.once", "ran"},
+		{"release -force jobs/b/.once", readWrite, "jobs/b/.once jobs/b/.once/.waiting/*", "deleted"},
 		{"get locks/a", read, "locks/a", "the holder"},
 		{"watch locks/a", read, "locks/a", "the holder"},
 		{"list -clients locks/", read, "locks/*", "the holder"},

@@ -112,7 +112,13 @@ func TestTerminal_AbortsScript(t *testing.T) {
 		require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
 		require.NotContains(t, p.all(t), "next step")
 	}
-	p := hold(t, etcdtest.NewName())
+	p, write := onTerminal(t, `"$0" acquire -ttl 1h "$1"; echo "next step"`, program, busy)
+	p.awaitOutput(t, "held by first")
+	write("\x03")
+	require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
+	require.NotContains(t, p.all(t), "next step")
+
+	p = hold(t, etcdtest.NewName())
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
 	require.Equal(t, 128+2, p.status(t))
 }

@@ -35,6 +35,8 @@ type step func(in *invocation) error
 // onceTick is the tick of `run -once`.
 const onceTick = "2020-01-02T03:04:05Z"
 
+const acquireLine = "acquire -ttl 1h -value " + ours + " NAME"
+
 var commands = []command{
 	{line: "run NAME", begin: acquires, finish: releases("")},
 	{line: "run NAME", variant: "behind a holder", begin: steps(blocked, started, queues), finish: steps(unblocked, prints(jobStarted), releases(""))},
@@ -44,6 +46,13 @@ var commands = []command{
 	{line: "run -s NAME", begin: acquires, finish: releases(readerKey)},
 	{line: "run -x NAME", begin: acquires, finish: releases(writerKey)},
 	{line: "run -n 2 NAME", begin: acquires, finish: releases(slotKey)},
+
+	{
+		line: acquireLine, variant: "behind a holder, then release",
+		begin:  steps(blocked, started, queues),
+		finish: steps(unblocked, detaches),
+	},
+	{line: acquireLine + " -try", variant: "behind a holder", finish: steps(blocked, exits(statusBusy), heldBy("", theirs))},
 
 	{line: "list -json NAME", finish: steps(blocked, exits(0), printsJSON(object{Held: true, Value: theirs}))},
 	{line: "list -clients NAME", finish: steps(blocked, exits(0), prints("NAME", theirs))},
@@ -180,7 +189,25 @@ func releases(suffix string) step {
 	}, (*invocation).isFree)
 }
 
-// queues polls etcd until it shows `locker run` as a waiter. No call of the API reports that event.
+// detaches expects `locker acquire` to exit with the lock held, and its token to release the lock.
+func detaches(in *invocation) error {
+	if err := in.exit(progress, 0); err != nil {
+		return err
+	}
+	if err := heldBy("", ours)(in); err != nil {
+		return err
+	}
+	release, err := in.spawn("release -force -token " + in.stdout.String() + " NAME")
+	if err == nil {
+		err = release.exit(progress, 0)
+	}
+	if err != nil {
+		return wrap("release", err)
+	}
+	return in.isFree()
+}
+
+// queues polls etcd until it shows the command as a waiter. No call of the API reports that event.
 func queues(in *invocation) error {
 	deadline := time.After(progress)
 	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {

@@ -107,11 +107,11 @@ func (c *Settings) Flags() *flag.FlagSet {
 	f.StringVar(&c.cacert, "cacert", c.cacert, "CA bundle `file` for verifying server certificates")
 	f.StringVar(&c.cert, "cert", c.cert, "client certificate `file` for mutual TLS")
 	f.StringVar(&c.key, "key", c.key, "private key `file` for the client certificate")
-	f.StringVar(&c.user, "user", c.user, "etcd user to authenticate as, in the form `name[:password]`")
+	f.StringVar(&c.user, "user", c.user, "etcd user to authenticate as: `name[:password]`")
 	f.StringVar(&c.password, "password", c.password, "`password` for -user; if set, the user name may contain a colon")
 	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "disable TLS unless -cacert, -cert or an https endpoint is given (default true)")
 	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "skip verification of server certificates")
-	f.Var(&c.DialTimeout, "dial-timeout", "maximum `time` to connect to an etcd member")
+	f.Var(&c.DialTimeout, "dial-timeout", "maximum `time` to connect to etcd")
 	f.Var(&c.Timeout, "command-timeout", "maximum `time` for each etcd request; 0 uses the default")
 	f.VisitAll(func(f *flag.Flag) { cli.OnSet(f, func(string) { c.given[f.Name] = true }) })
 	return f

@@ -1,0 +1,31 @@
+package main
+
+import "github.com/PumpkinSeed/locker/cmd/locker/internal/run"
+
+const acquireCommandExamples = `
+token=$(locker acquire -ttl 2h -wait 30m deploy/web)
+locker release -force -token "$token" deploy/web`
+
+var acquireCommand = command{
+	name: "acquire", synopsis: "-ttl TIME [-wait TIME | -try] [-value TEXT] NAME",
+	summary:  "acquire a lock that stays held after locker exits",
+	examples: acquireCommandExamples,
+	description: `
+Waits for the lock as locker run does, detaches it, and prints its fencing
+token. The lock stays held until someone releases it or its TTL expires. Your
+script is neither notified nor stopped when that happens, so prefer locker run
+for work that fits in one command.
+
+If acquire fails, is interrupted or cannot write the token, it releases the
+lock and exits with an error. Run locker help for the exit statuses.`,
+	setUp: func(in *invocation) func([]string) error {
+		o := run.NewDetachOptions(in.own)
+		return func(args []string) error {
+			name, err := in.onlyName(args)
+			if err != nil {
+				return err
+			}
+			return run.Detach(in.Settings, *o, name)
+		}
+	},
+}

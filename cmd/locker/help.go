@@ -1,0 +1,120 @@
+package main
+
+import (
+	"cmp"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+)
+
+// helpWidth is the number of terminal columns that the help fits in. Flag descriptions are wrapped
+// to it, and all other text is written to fit.
+const helpWidth = 80
+
+func help(args []string) error {
+	if len(args) == 0 || args[0] == "help" {
+		overview(os.Stdout)
+		return nil
+	}
+	c, err := find(args[0])
+	if err == nil {
+		c.prepare(&connect.Settings{}).help(os.Stdout)
+	}
+	return err
+}
+
+// help prints the command's help, with the examples and flags before the description.
+func (in *invocation) help(w io.Writer) {
+	fmt.Fprintf(w, "NAME\n  locker %s - %s\n\nSYNOPSIS\n  %s\n", in.name, in.summary, strings.TrimSpace("locker "+in.name+" "+in.synopsis))
+	if in.examples != "" {
+		fmt.Fprintf(w, "\nEXAMPLES\n%s\n", indented(in.examples))
+	}
+	printFlags(w, "OPTIONS", in.own)
+	if !in.offline {
+		// Use fresh settings, so that the help shows the defaults and never the user's password.
+		printFlags(w, "CONNECTION", new(connect.Settings).Flags())
+	}
+	fmt.Fprintf(w, "\nDESCRIPTION\n%s\n", indented(in.description))
+}
+
+// printFlags prints a table of flags. It skips flags without a usage string, which are aliases.
+func printFlags(w io.Writer, title string, flags *flag.FlagSet) {
+	var terms, texts []string
+	indent := 0
+	flags.VisitAll(func(f *flag.Flag) {
+		if f.Usage == "" {
+			return
+		}
+		value, text := flag.UnquoteUsage(f)
+		if f.DefValue != "" && f.DefValue != "false" && f.DefValue != "true" {
+			text += fmt.Sprintf(" (default %s)", f.DefValue)
+		}
+		term := fmt.Sprintf("  -%s %s  ", f.Name, value)
+		terms, texts, indent = append(terms, term), append(texts, text), max(indent, len(term))
+	})
+	if len(terms) > 0 {
+		fmt.Fprintf(w, "\n%s\n", title)
+	}
+	for i, term := range terms {
+		for _, line := range wrap(texts[i], helpWidth-indent) {
+			fmt.Fprintf(w, "%-*s%s\n", indent, term, line)
+			term = ""
+		}
+	}
+}
+
+// wrap breaks ASCII text at spaces into lines of at most width characters.
+func wrap(text string, width int) (lines []string) {
+	for word := range strings.FieldsSeq(text) {
+		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
+			lines[last] += " " + word
+		} else {
+			lines = append(lines, word)
+		}
+	}
+	return lines
+}
+
+// overview prints the top-level help.
+func overview(w io.Writer) {
+	fmt.Fprint(w, "NAME\n  locker - run commands under distributed locks on etcd\n\nSYNOPSIS\n")
+	for _, c := range commands() {
+		fmt.Fprintf(w, "  %s\n      %s\n", strings.TrimSpace("locker "+c.name+" "+cmp.Or(c.brief, c.synopsis)), c.summary)
+	}
+	fmt.Fprint(w, "  locker help COMMAND, locker COMMAND -h\n      show help for a command\n\n"+
+		connectionHelp+"\n"+statusHelp+"\nEXAMPLES\n"+indented(runCommandExamples)+"\n"+indented(acquireCommandExamples)+"\n"+indented(checkCommandExamples)+"\n  locker list deploy/\n  locker watch -json leader\n")
+}
+
+func indented(text string) string {
+	return "  " + strings.ReplaceAll(strings.ReplaceAll(strings.TrimSpace(text), "\n", "\n  "), "\n  \n", "\n\n")
+}
+
+const connectionHelp = `ENVIRONMENT
+  Every connection flag can also be set with the environment variable that
+  etcdctl uses for it: ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT,
+  ETCDCTL_KEY, ETCDCTL_USER, ETCDCTL_PASSWORD and so on. Flags take precedence.
+  If neither a flag nor a variable sets the endpoints, locker reads the same
+  variables as NAME=VALUE lines from /etc/locker.conf. Set LOCKER_CONFIG to read
+  a different file.
+`
+
+const statusHelp = `EXIT STATUS
+  0      success; run exits with the status of COMMAND
+  1      get, release: the lock is not held
+  2      check: a job is late or has never succeeded
+  3      check: the result is unknown, or an error occurred
+  64     invalid command line or configuration
+  69     etcd is unreachable or not responding
+  70     any other error
+  74     the lock was lost or about to be lost, so COMMAND was terminated or
+         never started
+  75     the lock is held by another client; -busy-status changes this status
+  77     etcd authentication failed or permission was denied
+  126    COMMAND cannot be executed
+  127    COMMAND was not found
+  128+N  signal N terminated COMMAND or interrupted the wait for the lock
+`

@@ -1,0 +1,106 @@
+package command
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// A lock that one step acquires stays held until a later step releases it with the token, and then
+// goes to the waiters in FIFO order.
+func TestAcquire(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	token := strings.TrimSpace(expect(t, 0, `^\d+\n$`, "acquire", "-ttl", "2h", "-value", "first", name))
+	expect(t, 0, `"value":"first","token":`+token+`,.*"detached":true,"expires_in":7\d{3}}`, "list", "-json", name)
+	expect(t, 75, "^locker: "+name+" is held by first, detached, expires in 1h59m\n$", "acquire", "-ttl", "1h", "-try", name)
+	expect(t, 75, "first", "acquire", "-ttl", "1h", "-wait", "3s", name)
+
+	var waiters []*process
+	for _, value := range []string{"second", "third"} {
+		waiters = append(waiters, start(t, machines, "acquire", name, "-ttl", "1h", "-value", value))
+		awaitList(t, name, `{"value":"`+value+`"`)
+	}
+	for _, empty := range [][]string{{"-token", "", name}, {"-token=", name}, {"-token", name}, {name, "-token"}} {
+		expect(t, 64, "-token", append([]string{"release", "-force"}, empty...)...)
+	}
+	for _, next := range waiters {
+		expect(t, 0, "it was taken away", "release", "-force", "-token", token, name)
+		require.Zero(t, next.status(t))
+		expect(t, 75, "its holder has changed", "release", "-force", "-token", token, name)
+		token = strings.TrimSpace(next.all(t))
+	}
+	expect(t, 0, "is held by third", "release", "-force", "-token", token, name)
+	expect(t, 1, "is free", "release", "-force", "-token", token, name)
+}
+
+func TestAcquire_Usage(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	for args, message := range map[string]string{
+		"NAME":                        "-ttl is required",
+		"-ttl 0 NAME":                 "-ttl is required",
+		"-ttl 1s NAME":                "at least 2",
+		"-ttl -1h NAME":               "at least 2",
+		"-ttl 366d NAME":              "at most 365d",
+		"-ttl 1h":                     "takes one name",
+		"-ttl 1h NAME -- true":        "takes one name",
+		"-ttl 1h -try -wait 1m NAME":  "mutually exclusive",
+		"-ttl 1h -s NAME":             "not defined: -s",
+		"-ttl 1h NAME/.slots/#0":      "reserved",
+		"-ttl 2 -try -wait 1m a":      "-ttl 2 is in seconds",
+		"-ttl 1h NAME/.waiting/entry": "reserved",
+	} {
+		expect(t, 64, message, append([]string{"acquire"}, replace(strings.Fields(args), "NAME", name)...)...)
+	}
+	expect(t, 0, "^$", "list", "-json", name)
+}
+
+// A waiter that is interrupted leaves the queue immediately, and one that is killed leaves it after
+// the default TTL rather than its own.
+func TestAcquire_Interrupted(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	hold(t, name)
+	p := start(t, machines, "acquire", "-ttl", "1h", "-value", "waiter", name)
+	awaitList(t, name, `{"value":"waiter"`)
+	etcd := etcdtest.Connect(t, machines)
+	queue, err := etcd.Get(t.Context(), name+"/.waiting/", clientv3.WithPrefix())
+	require.NoError(t, err)
+	lease, err := etcd.TimeToLive(t.Context(), clientv3.LeaseID(queue.Kvs[0].Lease))
+	require.NoError(t, err)
+	require.EqualValues(t, 15, lease.GrantedTTL)
+
+	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	require.Equal(t, 128+15, p.status(t))
+	require.Empty(t, p.all(t))
+	expect(t, 0, `"waiters":\[\]`, "list", "-json", name)
+}
+
+// If no one can receive the token, the lock is released.
+func TestAcquire_BrokenPipe(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	var stderr strings.Builder
+	cmd := exec.Command(program, "acquire", "-ttl", "1h", name)
+	cmd.Stdout, cmd.Stderr = brokenPipe(t), &stderr
+	require.Equal(t, 70, launch(t, cmd, machines).status(t))
+	require.Regexp(t, "^locker: print the token: .*broken pipe\n$", stderr.String())
+	expect(t, 1, "", "get", name)
+}
+
+// brokenPipe returns a pipe that has no reader.
+func brokenPipe(t *testing.T) *os.File {
+	r, w, err := os.Pipe()
+	require.NoError(t, err)
+	r.Close()
+	t.Cleanup(func() { w.Close() })
+	return w
+}
