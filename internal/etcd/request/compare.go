@@ -188,8 +188,12 @@ func (k *comparison) judge() (bad bool) {
 			round.route.outrun = round
 		}
 	}
-	r.judging = true
-	r.notify()
+	// With a better route at hand, leave the news to conclude, which pins that route first. An
+	// earlier resend would take the bad one again.
+	if k.best == nil {
+		r.judging = true
+		r.notify()
+	}
 	return k.own.silent > 0
 }
 
