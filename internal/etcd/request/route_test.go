@@ -52,6 +52,9 @@ func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*test
 		if prepare != nil {
 			prepare(r)
 		}
+		// Dial one at a time. bufconn creates timers that are already due, and Go 1.26's race
+		// detector can crash if two goroutines in a bubble do that simultaneously.
+		dialing := make(chan struct{}, 1)
 		etcd, err := clientv3.New(clientv3.Config{
 			Endpoints: strings.Fields(endpoints), Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
 			DialOptions: []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
@@ -61,7 +64,9 @@ func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*test
 					member = int64(address[0] - '0')
 				}
 				syncutil.Sleep(ctx, time.Duration(r.connectTime.Load()))
+				dialing <- struct{}{}
 				raw, err := listeners[member].DialContext(ctx)
+				<-dialing
 				if err != nil {
 					return nil, err
 				}
