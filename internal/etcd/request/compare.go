@@ -42,6 +42,7 @@ type comparison struct {
 	knownTerm uint64   // the Raft term before the first probe
 	all, own  *round   // on the round-robin route and the current route, which may be the same
 	best      *Route   // the first new connection that responded
+	widened   int      // calls to widen that sent more probes
 	responded []string // the endpoints of all new connections that responded
 }
 
@@ -207,8 +208,14 @@ func (k *comparison) widen(dialed bool) bool {
 		k.dialAll()
 		return true
 	}
-	// The earlier probes may have been lost, or may carry an auth token that etcd ignores.
-	k.ask(k.router.roundRobin, 1)
+	// The earlier probes may have been lost, or may carry an auth token that etcd ignores. If other
+	// clients share the connection, they may also have all reached the same bad member, so a client
+	// that doesn't dial eventually sends another full set.
+	n := 1
+	if k.widened++; !dialed && k.widened == 2 {
+		n = c.Members()
+	}
+	k.ask(k.router.roundRobin, n)
 	return dialed
 }
 
