@@ -1,6 +1,7 @@
 package request
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -39,7 +40,7 @@ type comparison struct {
 
 	// Used only by the goroutine that calls run:
 	finding
-	knownTerm uint64   // the Raft term before the first probe
+	knownTerm uint64   // the Raft term when the overdue request was sent
 	all, own  *round   // on the round-robin route and the current route, which may be the same
 	best      *Route   // the first new connection that responded
 	widened   int      // calls to widen that sent more probes
@@ -76,8 +77,9 @@ type answer struct {
 
 // compare starts a comparison, unless one is running. If the last one was too recent and urgent is
 // false, it instead returns how long the caller must wait. age is how long the overdue request has
-// been in flight, or 0 if that says nothing about the cluster's usual latency.
-func (r *router) compare(hurry, age time.Duration, urgent bool) (wait time.Duration) {
+// been in flight, or 0 if that says nothing about the cluster's usual latency. term is the
+// Raft term that was known when the request was sent, or 0 for the one that is known now.
+func (r *router) compare(hurry, age time.Duration, term uint64, urgent bool) (wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !urgent {
@@ -89,7 +91,8 @@ func (r *router) compare(hurry, age time.Duration, urgent bool) (wait time.Durat
 	r.comparing = r.conn.tasks.Go(func() {
 		over, cancel := context.WithTimeout(r.conn.life, probeTimeout)
 		defer cancel()
-		k := &comparison{router: r, hurry: hurry, answers: make(chan answer), over: over, finding: finding{began: time.Now()}}
+		k := &comparison{router: r, hurry: hurry, answers: make(chan answer), over: over}
+		k.began, k.knownTerm = time.Now(), cmp.Or(term, r.conn.Now().Term())
 		tolerance := k.run()
 		if k.conclude(age) {
 			k.logPin(tolerance)
@@ -102,7 +105,6 @@ func (r *router) compare(hurry, age time.Duration, urgent bool) (wait time.Durat
 // the time is up. The result is how long the members were given after the first response.
 func (k *comparison) run() (tolerance time.Duration) {
 	r, c := k.router, k.router.conn
-	k.knownTerm = c.Now().Term()
 	k.all = k.ask(r.roundRobin, c.Members())
 	k.own = k.all
 	if current := r.acquire(); current.pinned() {
@@ -154,11 +156,13 @@ func (k *comparison) elected() bool {
 
 // tolerance returns how long the other members may take, given the latency of the first answer.
 func (k *comparison) tolerance(first time.Duration) time.Duration {
+	if k.elected() {
+		// The answer may have been waiting for the election, so its latency means nothing. Nor is
+		// there time for patience: the requests that etcd has dropped are waiting for the verdict.
+		return minTolerance
+	}
 	// A follower needs three network round trips where the etcd leader needs one.
 	slack := max(minTolerance, min(4*first, maxTolerance))
-	if k.elected() {
-		slack = minTolerance // the answer was waiting for the election, so its latency means nothing
-	}
 	return max(min(slack, k.hurry), k.router.conn.patience())
 }
 

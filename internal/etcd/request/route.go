@@ -136,7 +136,7 @@ func (r *router) failed(on *Route, err error) {
 		r.unpin(on, attempt{err})
 	case errors.Is(Error(err), rpctypes.ErrNoLeader) && r.conn.Members() == 1:
 		// If the endpoint is a load balancer, a new connection may reach a member with a leader.
-		r.compare(stallTime, 0, false)
+		r.compare(stallTime, 0, 0, false)
 	}
 }
 
@@ -184,7 +184,7 @@ func (r *router) recheck(pinned *Route) {
 // allRespond waits for a comparison, and reports whether it found the round-robin route sound.
 func (r *router) allRespond() bool {
 	asked := time.Now()
-	r.compare(stallTime, 0, false)
+	r.compare(stallTime, 0, 0, false)
 	r.await(r.conn.life.Done(), func() bool { return !r.comparing })
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -340,6 +340,28 @@ func TestResend_AfterAnElection(t *testing.T) {
 	}
 }
 
+// A client that has come to expect slow responses normally gives the members a second before it
+// judges them. After an election it doesn't, even if other requests have revealed the new Raft term
+// before the first one was overdue.
+func TestResend_AfterAnElectionInASlowCluster(t *testing.T) {
+	for _, election := range []time.Duration{500 * ms, 1500 * ms} {
+		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			r.write(1, time.Second)
+			r.tolerate(maxPatience)
+			r.tolerate(maxPatience) // the patience grows in steps
+			r.cluster.Members()[0].Pause()
+			var others sync.WaitGroup
+			defer others.Wait()
+			others.Go(func() {
+				time.Sleep(election)
+				r.cluster.ElectLeader()
+				syncutil.For(3, 3, func(int) { assert.NoError(t, r.read(5*time.Second)) })
+			})
+			require.Less(t, r.write(1, 5*time.Second), max(election, maxPatience)+minTolerance+20*ms)
+		})
+	}
+}
+
 // A leader that shuts down transfers its leadership within milliseconds, and drops proposals
 // meanwhile. Only the Raft term shows that.
 func TestResend_AfterALeadershipTransfer(t *testing.T) {

@@ -103,7 +103,7 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	c, e := w.conn, w.e
 	hurry, askAt := time.Until(e.Deadline)/4, time.Now()
-	for typical, urgent := e.typical, e.Urgent; ctx.Err() == nil; {
+	for typical, urgent, term := e.typical, e.Urgent, e.term; ctx.Err() == nil; {
 		// A dead auth token would make the probes hang too.
 		if !e.login && !c.authTokens.loggingIn() && c.sinceProbed() >= suspectAfter {
 			c.authTokens.suspect()
@@ -124,10 +124,10 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 			}
 			if w.awaitsLogin(now.Add(-c.Delay())) { // the login has its own Watchdog
 				typical = false
-			} else if wait := c.router.compare(hurry, age, urgent); wait > 0 {
+			} else if wait := c.router.compare(hurry, age, term, urgent); wait > 0 {
 				askAt = now.Add(wait)
 			} else {
-				typical, urgent = false, false
+				typical, urgent, term = false, false, 0
 			}
 		}
 		timer := time.NewTimer(min(askAt.Sub(now), resendAt.Sub(now)))
