@@ -23,7 +23,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"slices"
-	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -83,6 +83,7 @@ func TestReal(t *testing.T) {
 	t.Run("every subcommand has a row", func(t *testing.T) { testEverySubcommandHasARow(t, binary) })
 
 	var healthy, healthyCommands, slow, others []func()
+	var allCommands sync.Mutex // held by the failure that runs every command, which takes a full core
 	for i, situation := range situations {
 		for auth, password := range map[string]bool{"password": true, "anonymous": false} {
 			run := func(part string, calls, commands bool) func() {
@@ -109,6 +110,12 @@ func TestReal(t *testing.T) {
 				if password && i == 0 || *full {
 					healthyCommands = append(healthyCommands, run("+commands", false, true))
 				}
+			case situation.needsAllCommands():
+				others = append(others, func() {
+					allCommands.Lock()
+					defer allCommands.Unlock()
+					run("", true, true)()
+				})
 			case situation.slow:
 				slow = append(slow, run("", true, true))
 			default:
@@ -142,10 +149,9 @@ func callTrials(w *world, s situation, salt uint64) (trials []*trial) {
 }
 
 // commandTrials selects the commands for a situation. Without -full, a failure gets a sixth of
-// them, unless a member is partitioned from its peers: that is where a request that bypasses the
-// library's failover hangs.
+// them, unless it needs all.
 func commandTrials(w *world, binary string, s situation, salt uint64) (trials []participant) {
-	all := *full || s.healthy || strings.Contains(s.name, "partitioned") && !s.outage
+	all := *full || s.healthy || s.needsAllCommands()
 	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(commands)) {
 		if commands[i].subcommand() == "top" && runtime.GOOS != "linux" {
 			continue // see openTerminal

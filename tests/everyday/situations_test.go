@@ -32,6 +32,12 @@ type situation struct {
 	begin func(w *world) (end func())
 }
 
+// needsAllCommands reports whether a member is partitioned from its peers, which is where a request
+// that bypasses the library's failover hangs.
+func (s situation) needsAllCommands() bool {
+	return strings.Contains(s.name, "partitioned") && !s.outage
+}
+
 var situations = []situation{
 	{name: "healthy", healthy: true, begin: func(*world) func() { return nil }},
 	{name: "distant and shared with other applications", healthy: true, clientNetwork: true, latency: [members]time.Duration{40 * ms, 40 * ms, 40 * ms}, begin: share},
