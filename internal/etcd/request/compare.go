@@ -105,12 +105,15 @@ func (r *router) compare(hurry, age time.Duration, term uint64, urgent bool) (wa
 // the time is up. The result is how long the members were given after the first response.
 func (k *comparison) run() (tolerance time.Duration) {
 	r, c := k.router, k.router.conn
+	r.mu.Lock()
+	previous := r.found.last
+	r.mu.Unlock()
 	k.all = k.ask(r.roundRobin, c.Members())
 	k.own = k.all
 	if current := r.acquire(); current.pinned() {
 		k.own = k.ask(current, 1)
 	}
-	stall := max(minTolerance, min(stallTime, k.hurry), c.patience())
+	stall := max(minTolerance, min(stallTime, k.hurry), c.leeway(previous))
 	stalled, dialed := time.After(stall), false
 	var verdict <-chan time.Time
 	for judged := false; ; {
@@ -163,7 +166,7 @@ func (k *comparison) tolerance(first time.Duration) time.Duration {
 	}
 	// A follower needs three network round trips where the etcd leader needs one.
 	slack := max(minTolerance, min(4*first, maxTolerance))
-	return max(min(slack, k.hurry), k.router.conn.patience())
+	return max(min(slack, k.hurry), k.router.conn.leeway(first))
 }
 
 func (k *comparison) record(a answer) {
@@ -231,7 +234,7 @@ func (k *comparison) conclude(age time.Duration) (pinned bool) {
 	if k.last > 0 && !elected {
 		c.tolerate(age + k.last)
 	}
-	gap := c.patience()
+	gap := c.leeway(k.last)
 	if elected {
 		gap = 0    // the resent requests may reach the failed leader
 		c.redial() // the election may mean that members are back

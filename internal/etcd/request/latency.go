@@ -132,7 +132,7 @@ func (r *responseTracker) tolerate(took time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	before := r.decayed()
-	if after := min(2*took, 16*max(before, minOverdue), maxPatience); after > before {
+	if after := min(2*took, 16*max(before, minOverdue), maxPatience); after >= before {
 		r.tolerated, r.toleratedAt = after, time.Now()
 	}
 }
@@ -142,6 +142,14 @@ func (r *responseTracker) patience() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.decayed()
+}
+
+// leeway returns how long to wait at each step of a [comparison], given how long a probe has just
+// taken. It exceeds the patience only in a cluster that has been very slow for a while. There,
+// every request is overdue, and probes and new connections would add to the overload.
+func (r *responseTracker) leeway(probe time.Duration) time.Duration {
+	patience := r.patience()
+	return max(patience, min(2*probe, maxLeeway/maxPatience*patience))
 }
 
 // decayed is patience for a caller that holds mu.

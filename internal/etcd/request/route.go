@@ -189,7 +189,7 @@ func (r *router) allRespond() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	// If compare declined to start, the previous comparison has only just ended.
-	return r.roundRobin.outrun == nil && asked.Sub(r.found.ended) <= maxPatience
+	return r.roundRobin.outrun == nil && asked.Sub(r.found.ended) <= maxLeeway
 }
 
 // await blocks until done is closed or ready returns true. It calls ready with mu held.

@@ -203,6 +203,38 @@ func TestRoute_SlowClusterGetsNoDuplicates(t *testing.T) {
 	}
 }
 
+// Every request is overdue, so only the client's restraint keeps it from multiplying the load.
+func TestRoute_VerySlowClusterGetsFewProbes(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		for i := range r.delay {
+			r.delay[i].Store(int64(1500 * ms))
+		}
+		r.write(10, 5*time.Second)
+		r.delay[2].Store(int64(2700 * ms)) // later than the others, but not by much for this cluster
+		probes, dials := r.probes.Load(), r.dials.Load()
+		const n = 60
+		r.write(n, 5*time.Second)
+		require.LessOrEqual(t, int(r.probes.Load()-probes), n, "probes")
+		require.Equal(t, dials, r.dials.Load(), "connections")
+		require.Zero(t, r.resent(), "resends")
+	})
+}
+
+// That restraint ends with the first quick response.
+func TestRoute_MemberHangsAfterAnOverload(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		for _, latency := range []time.Duration{2 * time.Second, 0} {
+			for i := range r.delay {
+				r.delay[i].Store(int64(latency))
+			}
+			r.write(5, 5*time.Second)
+		}
+		time.Sleep(maxLeeway)
+		r.cluster.Members()[2].Pause()
+		require.Less(t, r.write(3, 5*time.Second), 2*maxPatience+20*ms)
+	})
+}
+
 func TestRoute_AvoidsABadMemberUntilItRecovers(t *testing.T) {
 	for what, set := range map[string]func(r *rig, bad bool){
 		"partitioned": func(r *rig, bad bool) { r.cluster.Members()[2].Isolate(bad) },

@@ -28,6 +28,10 @@ const (
 	// It is short enough to save a lease with the default TTL if a member of that cluster hangs.
 	maxPatience = time.Second
 
+	// maxLeeway is what the patience can stretch to while probes take longer than half of it; see
+	// [responseTracker.leeway].
+	maxLeeway = 3 * maxPatience
+
 	// patienceHalfLife is how quickly the client forgets that the cluster was slow.
 	patienceHalfLife = 10 * time.Second
 

@@ -31,7 +31,7 @@ func TestDurations(t *testing.T) {
 		{due + stallTime + maxTolerance, window, "a lease must survive a dead connection"},
 		{connectTime + loginTime + strongEvidence, timeout / 2, "the first login must be resent in time"},
 		{maxPatience, timeout / 2, "patience must not disable the backstop"},
-		{maxPatience, minRecheck, "a recheck must not be held back by the comparison before it"},
+		{maxLeeway, minRecheck, "a recheck must not be held back by the comparison before it"},
 		{minOverdue + maxTolerance, checkTimeout, "the check of an auth token must get around a hung member"},
 		{memetcd.RequestTimeout, probeTimeout, "etcd must time out a probe before the client cancels it"},
 		{maxAskInterval, probeTimeout, "there must be no long gap between the comparisons during an outage"},
