@@ -73,6 +73,7 @@ func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T,
 
 // run sends the request until it gets a result or ctx is done, and publishes the outcome in last.
 func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send func(context.Context) (T, error)) {
+	l.conn.beginLogin()
 	r := Result[T]{Err: ErrNoAnswer}
 	// Never time out, because that would fail callers that still have time left.
 	for errors.Is(r.Err, ErrNoAnswer) && ctx.Err() == nil {

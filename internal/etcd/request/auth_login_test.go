@@ -149,3 +149,22 @@ func TestShareAuthToken_FirstRequestIsRejected(t *testing.T) {
 		}
 	})
 }
+
+// A deadline that passes during a login is no sign of an outage, unless the login is overdue.
+func TestSharedLogin_IsNotSilence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn, began := newConn(t), time.Now()
+		defer conn.Close()
+		login := sharedLogin[struct{}]{conn: conn, kind: sharedAuthLogin}
+		wait := func(d time.Duration) {
+			ctx, cancel := context.WithTimeout(t.Context(), d)
+			defer cancel()
+			_, err := login.get(ctx, never)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+		}
+		wait(loginTime)
+		require.False(t, conn.Unresponsive(began))
+		wait(2 * minOverdue)
+		require.True(t, conn.Unresponsive(began))
+	})
+}

@@ -12,6 +12,7 @@ type responseTracker struct {
 	fastest      time.Duration // lowest recent latency, which approximates the network round trip
 	lastResponse time.Time     // zero until the first response
 	lastProbe    time.Time     // when a probe last got a response
+	lastLogin    time.Time     // when the most recent login began
 	lastErr      error         // most recent transient error since lastResponse
 
 	// spread is how long after the first member the last one responded to [Conn.Verify]. That member
@@ -43,6 +44,13 @@ func (r *responseTracker) sinceProbed() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return time.Since(r.lastProbe)
+}
+
+// beginLogin records that requests will now have to wait for a login.
+func (r *responseTracker) beginLogin() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.lastLogin = time.Now()
 }
 
 // Failed records a transient error for [Conn.LastErr].
@@ -92,6 +100,8 @@ func (r *responseTracker) Unresponsive(since time.Time) bool {
 	defer r.mu.Unlock()
 	// After a probe's response, the client sends nothing while it waits for the other members.
 	silence := min(time.Since(since), time.Since(r.lastResponse), time.Since(r.lastProbe)-minTolerance)
+	// Even a healthy cluster takes a while to check a password.
+	silence = min(silence, time.Since(r.lastLogin)-loginTime)
 	// The moving average starts out too low, so fastest serves as a floor.
 	return silence > max(minOverdue, 4*max(r.latency, r.fastest))
 }
