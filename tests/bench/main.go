@@ -12,6 +12,8 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"os"
+	"runtime/pprof"
 	"slices"
 	"strings"
 
@@ -21,16 +23,26 @@ import (
 )
 
 var (
-	ctx    = context.Background()
-	etcd   clientv3.Config // used by all clients
-	quick  = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
-	only   = flag.String("only", "", "print one table: pairs, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas, command or degraded")
-	rows   = flag.String("rows", "", "in the table degraded, print only the clusters that match this `regexp`")
-	server = flag.String("etcd", "", "in the table degraded, run this etcd `binary` instead of the built-in one")
+	ctx     = context.Background()
+	etcd    clientv3.Config // used by all clients
+	quick   = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
+	only    = flag.String("only", "", "print one table: pairs, contended, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas, command or degraded")
+	rows    = flag.String("rows", "", "in the tables pairs, contended and degraded, print only the cases that match this `regexp`")
+	server  = flag.String("etcd", "", "in the table degraded, run this etcd `binary` instead of the built-in one")
+	profile = flag.String("cpuprofile", "", "write a CPU profile of the clients to this `file`")
 )
 
 func main() {
 	flag.Parse()
+	if *profile != "" {
+		f, err := os.Create(*profile)
+		check(err)
+		check(pprof.StartCPUProfile(f))
+		defer func() {
+			pprof.StopCPUProfile()
+			check(f.Close())
+		}()
+	}
 	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3})
 	check(err)
 	// The logger discards everything.
@@ -39,7 +51,7 @@ func main() {
 		name  string
 		print func()
 	}{
-		{"pairs", pairs}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing}, {"command", command},
+		{"pairs", pairs}, {"contended", contended}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing}, {"command", command},
 		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"clients", sizes(300, waitingClients)},
 		{"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)}, {"degraded", degraded},
 	} {

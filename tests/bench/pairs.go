@@ -2,61 +2,130 @@ package main
 
 import (
 	"fmt"
+	"regexp"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// pairs measures how many uncontended lock/unlock pairs one client completes per second. Each
-// goroutine uses a different lock.
+// A workload acquires and releases locks until a deadline, and returns how many pairs it completed.
+type workload struct {
+	name string
+	run  func(until time.Time) (pairs int64)
+}
+
+// pairs measures uncontended lock/unlock pairs in one client. Each goroutine uses a different lock.
 func pairs() {
-	ways, sizes := []way{lockUnlock, bare}, []int{1, 16, 256}
-	rounds, length := 3, 800*time.Millisecond
-	if *quick {
-		rounds, length = 1, 50*time.Millisecond
-	}
-	cells := []string{"goroutines"}
-	locks := map[string][]lock{}
-	for _, w := range ways {
-		cells = append(cells, w.name)
-		newLock := w.open(etcd)
-		for i := range sizes[len(sizes)-1] {
-			locks[w.name] = append(locks[w.name], newLock(fmt.Sprintf("bench/%s/%d", w.name, i)))
-		}
-	}
-	header(cells...)
-	for _, n := range sizes {
-		each := map[string][]float64{}
-		for range rounds {
-			for _, w := range ways {
-				pairsPerSecond(locks[w.name][:n], length/4) // warm-up
-				each[w.name] = append(each[w.name], pairsPerSecond(locks[w.name][:n], length))
+	header("case", "client", "pairs per second", "locker's ratio", "client, µs", "etcd, µs", "group size")
+	onClusters(func(cluster string, etcd clientv3.Config) {
+		for _, n := range []int{1, 16, 240, 256} {
+			name := fmt.Sprintf("%s, %d goroutines", cluster, n)
+			if !regexp.MustCompile(*rows).MatchString(name) {
+				continue
 			}
+			all := []workload{separateLocks(lockUnlock, etcd, n), separateLocks(mutex, etcd, n)}
+			if n == 1 {
+				all = append(all, separateLocks(bare, etcd, n))
+			} else if n <= 240 { // two full batches
+				all = append(all, batches("full batches", etcd, n, true), batches("full batches, no reads", etcd, n, false))
+			}
+			compare(name, etcd, all)
 		}
-		cells := []string{fmt.Sprint(n)}
-		for _, w := range ways {
-			cells = append(cells, fmt.Sprintf("%.0f", quantile(each[w.name], 0.5)))
+	})
+}
+
+// onClusters calls f for a one-member cluster, and then for the three-member one.
+func onClusters(f func(name string, etcd clientv3.Config)) {
+	single, err := etcdtest.Start(ctx, etcdtest.Options{Members: 1})
+	check(err)
+	f("1 member", clientv3.Config{Endpoints: single.Endpoints(), Logger: etcd.Logger})
+	check(single.Close())
+	f("3 members", etcd)
+}
+
+// separateLocks returns a workload in which each of n goroutines has its own lock.
+func separateLocks(w way, etcd clientv3.Config, n int) workload {
+	newLock, prefix := w.open(etcd), newName()
+	locks := make([]lock, n)
+	for i := range locks {
+		locks[i] = newLock(fmt.Sprint(prefix, "/", i))
+	}
+	return workload{w.name, repeat(n, func(i int) int64 {
+		check(locks[i].acquire())
+		check(locks[i].release())
+		return 1
+	})}
+}
+
+// repeat returns a function that calls f in a loop in each of n goroutines, and adds up its results.
+func repeat(n int, f func(goroutine int) int64) func(until time.Time) int64 {
+	return func(until time.Time) int64 {
+		var sum atomic.Int64
+		var running sync.WaitGroup
+		for i := range n {
+			running.Go(func() {
+				for sum.Add(f(i)); time.Now().Before(until); {
+					sum.Add(f(i))
+				}
+			})
 		}
-		row(cells...)
+		running.Wait()
+		return sum.Load()
 	}
 }
 
-func pairsPerSecond(locks []lock, length time.Duration) float64 {
-	counts := make([]int, len(locks))
-	start := time.Now()
-	var running sync.WaitGroup
-	for i, l := range locks {
-		running.Go(func() {
-			for time.Since(start) < length {
-				check(l.acquire())
-				check(l.release())
-				counts[i]++
+// compare runs the workloads in turn for several rounds, and prints the median of each column. The
+// ratio is the first workload's throughput divided by the row's, within the same round.
+func compare(name string, etcd clientv3.Config, all []workload) {
+	rounds, length := 9, time.Second
+	if *quick {
+		rounds, length = 1, 50*time.Millisecond
+	}
+	formats := []string{"%.0f", "%.2f", "%.0f", "%.0f", "%.1f"}
+	results := make([][5][]float64, len(all))
+	for round := range rounds {
+		for i, w := range all {
+			w.run(time.Now().Add(length / 4)) // warm-up
+			before, began := usageOf(etcd), time.Now()
+			pairs := float64(w.run(began.Add(length)))
+			rate, after := pairs/time.Since(began).Seconds(), usageOf(etcd)
+			first := rate
+			if i > 0 {
+				first = results[0][0][round]
 			}
-		})
+			for column, value := range []float64{
+				rate, first / rate, (after.client - before.client) / pairs, (after.server - before.server) / pairs,
+				2 * pairs / (after.proposals - before.proposals),
+			} {
+				results[i][column] = append(results[i][column], value)
+			}
+		}
 	}
-	running.Wait()
-	all := 0
-	for _, n := range counts {
-		all += n
+	for i, w := range all {
+		cells := []string{name, w.name}
+		for column, format := range formats {
+			cells = append(cells, fmt.Sprintf(format, quantile(results[i][column], 0.5)))
+		}
+		row(cells...)
+		name = ""
 	}
-	return float64(all) / time.Since(start).Seconds()
+}
+
+// A usage is the CPU time that this process and all etcd members have used, in microseconds, and
+// the number of proposals that the cluster has committed.
+type usage struct{ client, server, proposals float64 }
+
+func usageOf(etcd clientv3.Config) usage {
+	u := usage{client: float64(cpuTime().Microseconds())}
+	for _, endpoint := range etcd.Endpoints {
+		metrics, err := etcdtest.Metrics(ctx, endpoint)
+		check(err)
+		u.server += metrics["process_cpu_seconds_total"] * 1e6
+		u.proposals = max(u.proposals, metrics["etcd_server_proposals_committed_total"])
+	}
+	return u
 }

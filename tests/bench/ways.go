@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/PumpkinSeed/locker"
 )
@@ -23,10 +24,17 @@ type way struct {
 }
 
 var (
-	lockUnlock = way{"`Lock`, `Unlock`", openLocker(func(c locker.Client, name string) locker.Report { return c.Lock(name, "bench", nil) })}
-	lockWait   = way{"locker", openLocker(func(c locker.Client, name string) locker.Report { return c.LockWait(ctx, name, "bench", nil) })}
+	lockUnlock = way{"locker", openLocker(callLock)}
+	lockWait   = way{"locker", openLocker(callLockWait)}
+	mutex      = way{"`Mutex`", openMutex}
 	bare       = way{"bare transactions", openBare}
 )
+
+func callLock(c locker.Client, name string) locker.Report { return c.Lock(name, "bench", nil) }
+
+func callLockWait(c locker.Client, name string) locker.Report {
+	return c.LockWait(ctx, name, "bench", nil)
+}
 
 var errHeld = errors.New("an uncontended lock was already held")
 
@@ -51,6 +59,16 @@ func openLocker(acquire func(locker.Client, string) locker.Report) func(clientv3
 				func() error { return r.Unlock() },
 			}
 		}
+	}
+}
+
+func openMutex(etcd clientv3.Config) func(string) lock {
+	cli, lease := connect(etcd)
+	session, err := concurrency.NewSession(cli, concurrency.WithLease(lease))
+	check(err)
+	return func(name string) lock {
+		m := concurrency.NewMutex(session, name)
+		return lock{func() error { return m.TryLock(ctx) }, func() error { return m.Unlock(ctx) }}
 	}
 }
 
