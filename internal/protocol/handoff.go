@@ -50,7 +50,7 @@ func (r *release) guessQueue(e *queue.Entry) {
 	case likely:
 		r.first = first
 	case e != nil || r.grant.Lease.Apart:
-		read := r.readQueue()
+		read := readQueue(r.grant.Name)
 		read.GetRequestRange().Serializable = true
 		if res := r.client.etcd.CommitAlone(r.limit, &pb.TxnRequest{Success: []*pb.RequestOp{read}}); res.Err == nil {
 			r.noteQueue(res.Value.Responses[0])
@@ -58,9 +58,11 @@ func (r *release) guessQueue(e *queue.Entry) {
 	}
 }
 
-func (r *release) readQueue() *pb.RequestOp {
-	read := keys.EntryAfter(keys.QueueOf(r.grant.Name), 0)
-	if r.ofSlot() {
+// readQueue returns an operation that reads the waiters that a lock could be handed to.
+func readQueue(lock string) *pb.RequestOp {
+	name := keys.QueueOf(lock)
+	read := keys.EntryAfter(name, 0)
+	if name != lock {
 		read.GetRequestRange().Limit = maxSuccessors
 	}
 	return read
@@ -108,13 +110,13 @@ func (r *release) send() (newToken int64, err error) {
 func (r *release) commit() etcd.Result {
 	switch {
 	case r.deletes:
-		return r.client.etcd.Commit(r.limit, r.deletion())
+		return r.client.etcd.CommitOrRead(r.limit, r.deletion(), r.reads())
 	case r.ofSlot():
 		return r.commitSlot()
 	case r.first == nil:
-		return r.client.etcd.Commit(r.limit, r.passOrDelete())
+		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.reads())
 	}
-	return r.client.etcd.Commit(r.limit, r.handoff(r.first, string(r.first.Value)))
+	return r.client.etcd.Commit(r.limit, r.orRead(r.handoff(r.first, string(r.first.Value))))
 }
 
 // passesLocally reports whether the next transaction gives the lock to the local waiter.
@@ -138,18 +140,30 @@ func (c *Client) abandoned(l *etcd.Lease, name string, entry *mvccpb.KeyValue) b
 }
 
 // ifOurs returns a transaction that applies ops if the key is as this client wrote it and the
-// optional comparison also holds. If not, the transaction reads the key and the queue.
+// optional comparison also holds. Its else branch comes from [release.reads].
 func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest {
-	t := &pb.TxnRequest{
-		Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)),
-		Success: ops, Failure: []*pb.RequestOp{keys.Get(r.grant.Name)},
-	}
+	t := &pb.TxnRequest{Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)), Success: ops}
 	if also != nil {
 		t.Compare = append(t.Compare, also)
 	}
-	if !r.deletes { // the user may lack permission for the queue
-		t.Failure = append(t.Failure, r.readQueue())
+	return t
+}
+
+// reads returns a function that builds the else branch of the next transaction, which reads the key
+// and the queue.
+func (r *release) reads() func() []*pb.RequestOp {
+	name, deletes := r.grant.Name, r.deletes
+	return func() []*pb.RequestOp {
+		if deletes { // the user may lack permission for the queue
+			return []*pb.RequestOp{keys.Get(name)}
+		}
+		return []*pb.RequestOp{keys.Get(name), readQueue(name)}
 	}
+}
+
+// orRead adds the else branch to t.
+func (r *release) orRead(t *pb.TxnRequest) *pb.TxnRequest {
+	t.Failure = r.reads()()
 	return t
 }
 
