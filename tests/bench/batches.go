@@ -9,10 +9,10 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// batches returns the baseline for group commit: the transactions of Lock and Unlock for n locks,
-// sent in full batches with no bookkeeping. Each of two goroutines acquires half of the locks in
-// one request, and releases them in the next. If reads is false, the transactions have no else
-// branches.
+// batches returns the baseline for group commit: the unmerged transactions of Lock and Unlock for n
+// locks, sent in full batches with no bookkeeping. Each of two goroutines acquires half of the
+// locks in one request, and releases them in the next. If reads is false, the transactions have no
+// else branches.
 func batches(name string, etcd clientv3.Config, n int, reads bool) workload {
 	const lanes = 2
 	cli, lease := connect(etcd)

@@ -14,7 +14,7 @@ import (
 // there are, the more often a lock is already held.
 func contended() {
 	const goroutines = 240
-	header("case", "names", "pairs per second", "first row's ratio", "client, µs", "etcd, µs", "group size")
+	header("case", "names", "pairs per second", "slowdown", "client, µs", "etcd, µs", "group size")
 	onClusters(func(cluster string, etcd clientv3.Config) {
 		for _, call := range []struct {
 			name    string

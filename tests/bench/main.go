@@ -2,9 +2,9 @@
 //
 //	go run -C tests ./bench [-quick] [-only TABLE]
 //
-// It starts a three-member cluster on the same machine as the clients, and alternates between the
-// implementations that it compares. Look at the ratios, because the absolute numbers depend on the
-// machine.
+// It starts a three-member cluster on the same machine as the clients, and for some tables a
+// one-member cluster too. It alternates between the implementations that it compares. Look at the
+// ratios, because the absolute numbers depend on the machine.
 package main
 
 import (

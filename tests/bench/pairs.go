@@ -20,10 +20,10 @@ type workload struct {
 
 // pairs measures uncontended lock/unlock pairs in one client. Each goroutine uses a different lock.
 func pairs() {
-	header("case", "client", "pairs per second", "locker's ratio", "client, µs", "etcd, µs", "group size")
+	header("cluster and goroutines", "client", "pairs per second", "locker's ratio", "client, µs", "etcd, µs", "group size")
 	onClusters(func(cluster string, etcd clientv3.Config) {
 		for _, n := range []int{1, 16, 240, 256} {
-			name := fmt.Sprintf("%s, %d goroutines", cluster, n)
+			name := fmt.Sprint(cluster, ", ", n)
 			if !regexp.MustCompile(*rows).MatchString(name) {
 				continue
 			}
@@ -61,7 +61,7 @@ func separateLocks(w way, etcd clientv3.Config, n int) workload {
 	})}
 }
 
-// repeat returns a function that calls f in a loop in each of n goroutines, and adds up its results.
+// repeat returns a function that calls f in a loop in each of n goroutines, and sums its results.
 func repeat(n int, f func(goroutine int) int64) func(until time.Time) int64 {
 	return func(until time.Time) int64 {
 		var sum atomic.Int64
