@@ -36,15 +36,11 @@ func complete(t *pb.TxnRequest, reads Reads) *pb.TxnRequest {
 	return t
 }
 
-// runShare returns how many operations a group adds to the run if all its comparisons hold.
-func runShare(group []*pendingTxn) (n int64) {
+func countMergeable(group []*pendingTxn) (n int) {
 	for _, p := range group {
 		if p.reads != nil {
 			n++
 		}
-	}
-	if n < largeGroup {
-		return 0
 	}
 	return n
 }
