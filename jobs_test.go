@@ -560,6 +560,7 @@ func TestSchedule_LockIsLost(t *testing.T) {
 // During a run, the other replicas poll the lock with reads. They don't try to acquire it, because
 // etcd would write every attempt to its Raft log.
 func TestSchedule_CostOfWaiting(t *testing.T) {
+	long(t)
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		c := p.newClient(t)
 		start(func() error { return longRunning["Schedule"](t.Context(), c, nil) })
@@ -661,6 +662,7 @@ func TestSchedule_SucceedsAfterCancellation(t *testing.T) {
 
 // Trouble around the 01:00 tick may delay the run, but does not prevent it.
 func TestSchedule_Late(t *testing.T) {
+	long(t)
 	const due = time.Hour
 	for what, c := range map[string]struct {
 		trouble  func(f *fleet, replicas []*replica, running func() string)
@@ -721,6 +723,7 @@ func TestSchedule_Late(t *testing.T) {
 // A single run catches up on all ticks that were missed during a long run, or while no replica was
 // running.
 func TestSchedule_CoalescesMissedTicks(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(context.Context, run) error {
 			if f.tries == 1 {
@@ -742,6 +745,7 @@ func TestSchedule_CoalescesMissedTicks(t *testing.T) {
 // If etcd rejects requests for a few seconds just as a run finishes, the run is still recorded, and
 // the client does not flood etcd with retries.
 func TestSchedule_RejectedAtTheEnd(t *testing.T) {
+	long(t)
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		var requests atomic.Int64
 		c, err := locker.NewFromClient(t.Context(), p.etcd(t, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -788,6 +792,7 @@ func TestSchedule_RejectedUntilCanceled(t *testing.T) {
 
 // A failed run is retried with exponential backoff, and at the next tick.
 func TestSchedule_FailedRun(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		var tries []time.Duration
 		f.work = func(_ context.Context, r run) error {
@@ -829,6 +834,7 @@ func TestSchedule_FailsOnce(t *testing.T) {
 
 // The backoff after a failed run never delays the next tick.
 func TestSchedule_FailsAtEachTick(t *testing.T) {
+	long(t)
 	const interval = 5 * time.Minute
 	withFleet(t, every(interval), func(t *testing.T, f *fleet) {
 		begun := map[time.Duration]time.Duration{} // the first try of each tick
@@ -869,6 +875,7 @@ func TestSchedule_FailsBeforeTheNextTick(t *testing.T) {
 // A healthy replica gets to run the job even if it joins when another replica has long been
 // failing.
 func TestSchedule_AnotherReplicaTries(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
 			if r.replica == "a" {
@@ -886,6 +893,7 @@ func TestSchedule_AnotherReplicaTries(t *testing.T) {
 
 // The backoff resets to a second once another replica has completed the tick.
 func TestSchedule_FailsAgain(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
 			if r.at < 2*time.Hour+time.Second {
@@ -939,6 +947,7 @@ func TestSchedule_IntervalAfterARunByHand(t *testing.T) {
 // A daylight saving transition neither moves nor skips a run, as long as the tick's local time
 // exists on that day.
 func TestSchedule_DaylightSavingTime(t *testing.T) {
+	long(t)
 	helsinki, err := time.LoadLocation("Europe/Helsinki")
 	require.NoError(t, err)
 	nightly := func(t time.Time) time.Time {
@@ -1038,6 +1047,7 @@ func TestSchedule_RelativeTicks(t *testing.T) {
 
 // If an operator deletes the tick's key while a run is due, the replicas continue from memory.
 func TestSchedule_KeyDeleted(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
 			if r.tick == 2*time.Hour && r.at < 2*time.Hour+10*time.Minute {
@@ -1057,6 +1067,7 @@ func TestSchedule_KeyDeleted(t *testing.T) {
 // revision that the replicas have already seen. Running replicas remember what has completed and
 // repeat nothing, but a replica that starts after the restore runs the latest tick again.
 func TestSchedule_BackupRestored(t *testing.T) {
+	long(t)
 	for lost := 1; lost <= 3; lost++ {
 		t.Run(fmt.Sprint(lost), func(t *testing.T) {
 			const interval = 5 * time.Minute
@@ -1080,6 +1091,7 @@ func TestSchedule_BackupRestored(t *testing.T) {
 // If clocks differ by seconds or minutes, each tick still runs once, when the fastest clock reaches
 // it.
 func TestSchedule_ClocksDiffer(t *testing.T) {
+	long(t)
 	for _, c := range []struct{ interval, apart time.Duration }{
 		{time.Hour, 3 * time.Second}, {time.Hour, 50 * time.Minute}, {time.Minute, 3 * time.Second}, {time.Minute, 5 * time.Minute},
 	} {
@@ -1105,6 +1117,7 @@ func TestSchedule_ClocksDiffer(t *testing.T) {
 
 // After a replica whose clock is hours or years ahead stops, the others soon resume the job.
 func TestSchedule_ClockFarAhead(t *testing.T) {
+	long(t)
 	const interval = 5 * time.Minute
 	for _, ahead := range []time.Duration{5 * time.Hour, 1000 * 24 * time.Hour} {
 		t.Run(ahead.String(), func(t *testing.T) {
@@ -1125,6 +1138,7 @@ func TestSchedule_ClockFarAhead(t *testing.T) {
 
 // A replica whose clock is years behind does not affect the others.
 func TestSchedule_ClockFarBehind(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.start("a")
 		f.until(time.Minute)
@@ -1246,6 +1260,7 @@ func TestSchedule_LockDeletedDuringARun(t *testing.T) {
 // A failing job's backoff applies to all replicas, but leaves the lock free for an operator to run
 // the job by hand.
 func TestSchedule_ByHandAfterFailures(t *testing.T) {
+	long(t)
 	for _, replicas := range [][]string{{"a"}, {"a", "b"}} {
 		t.Run(fmt.Sprint(len(replicas)), func(t *testing.T) {
 			withFleet(t, hourly, func(t *testing.T, f *fleet) {
@@ -1269,6 +1284,7 @@ func TestSchedule_ByHandAfterFailures(t *testing.T) {
 
 // A failed run is repeated by hand with Once. The replicas stop retrying, and keep the schedule.
 func TestSchedule_RepeatedWithOnce(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
 			if r.at < 90*time.Minute {
@@ -1316,6 +1332,7 @@ func (p *proxy) record(t *testing.T) keys.Record {
 
 // Only a run that returns nil is recorded as a success. A schedule change doesn't hide failures.
 func TestSchedule_Record(t *testing.T) {
+	long(t)
 	withFleet(t, hourly, func(t *testing.T, f *fleet) {
 		f.work = func(_ context.Context, r run) error {
 			if r.at < 3*time.Hour {
@@ -1418,6 +1435,7 @@ func (j jittered) Next(t time.Time) time.Time { return j.schedule.Next(t).Add(ra
 
 // Replicas that draw their own jitter run each tick once, at the recorded time.
 func TestSchedule_Jitter(t *testing.T) {
+	long(t)
 	withFleet(t, jittered{hourly, 50 * time.Minute}.Next, func(t *testing.T, f *fleet) {
 		f.start("a", "b", "c")
 		for hour := range time.Duration(6) {
@@ -1432,6 +1450,7 @@ func TestSchedule_Jitter(t *testing.T) {
 
 // A run that a deploy interrupts is retried, even if the schedule has an offset or jitter.
 func TestSchedule_DelayedTickIsCaughtUp(t *testing.T) {
+	long(t)
 	for name, schedule := range map[string]scheduleFunc{
 		"offset": func(t time.Time) time.Time { return every(3 * time.Hour)(t).Add(7 * time.Minute) },
 		"jitter": jittered{every(3 * time.Hour), 10 * time.Minute}.Next,
@@ -1454,6 +1473,7 @@ func TestSchedule_DelayedTickIsCaughtUp(t *testing.T) {
 // The backoff has grown to ten minutes when a run fails just after the next tick. That tick doesn't
 // wait for the backoff, with or without the record.
 func TestSchedule_FailsAfterTheNextTick(t *testing.T) {
+	long(t)
 	for name, permitted := range map[string]string{"record": "job/.once/", "no record": "other"} {
 		t.Run(name, func(t *testing.T) {
 			withFleet(t, hourly, func(t *testing.T, f *fleet) {
@@ -1477,6 +1497,7 @@ func TestSchedule_FailsAfterTheNextTick(t *testing.T) {
 
 // A job that always fails is tried about 150 times a day, however many replicas there are.
 func TestSchedule_RetriesPerDay(t *testing.T) {
+	long(t)
 	withFleet(t, every(24*time.Hour), func(t *testing.T, f *fleet) {
 		f.work = func(context.Context, run) error { return errOwn }
 		f.until(23*time.Hour + 59*time.Minute)

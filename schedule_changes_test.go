@@ -25,6 +25,7 @@ func (f *fleet) startWith(schedule scheduleFunc) *replica {
 // Replicas with two schedules run side by side for a while. Afterward, a deploy of the remaining
 // schedule neither runs the job nor drops a run that it interrupts.
 func TestSchedule_AfterMixedSchedules(t *testing.T) {
+	long(t)
 	const h, m = time.Hour, time.Minute
 	type period struct{ from, to time.Duration }
 	for name, c := range map[string]struct {
@@ -69,6 +70,7 @@ func TestSchedule_AfterMixedSchedules(t *testing.T) {
 
 // The recipe for a first run at startup runs the job once, however many replicas start or restart.
 func TestSchedule_RunAtTheFirstStart(t *testing.T) {
+	long(t)
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		p.ttl = 600
 		began, times, ticks := time.Now(), daily(2*time.Hour), make(chan time.Duration, 10)

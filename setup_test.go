@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net"
 	"os"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -38,6 +39,7 @@ var machines []string
 // TestMain starts an in-memory etcd server, unless LOCKER_ENDPOINTS names a cluster. Either way, it
 // leaves the endpoints in that variable, comma-separated, because the examples read it.
 func TestMain(m *testing.M) {
+	debug.SetGCPercent(400) // the heap is so small that the default would collect constantly
 	machines = etcdtest.EndpointsFromEnv()
 	if len(machines) > 0 {
 		os.Setenv("LOCKER_ENDPOINTS", strings.Join(machines, ","))
@@ -78,6 +80,15 @@ func serveAt(t *testing.T, network, address string, security *tls.Config) string
 	stop := cluster.Leader().Serve(listener)
 	t.Cleanup(func() { stop(); cluster.Close() })
 	return address
+}
+
+// long skips a test under -short. It is for the slower tests of jobs, partitions and restores, which
+// together use most of this package's CPU time.
+func long(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("skipping a long test in short mode")
+	}
 }
 
 // simulate runs a test in virtual time against an in-memory etcd server. The test fails if it leaks
