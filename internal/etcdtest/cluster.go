@@ -14,7 +14,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime"
 	"strconv"
 	"strings"
 	"sync"
@@ -139,8 +138,14 @@ func Connect(t testing.TB, endpoints []string) *clientv3.Client {
 // process builds to its own hard link and then renames it into place, so that none ever runs or
 // replaces a partially written file.
 var build = sync.OnceValues(func() (program string, err error) {
-	_, file, _, _ := runtime.Caller(0)
-	root := filepath.Dir(filepath.Dir(filepath.Dir(file)))
+	// runtime.Caller would report no directory in a binary that was built with -trimpath.
+	list := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/PumpkinSeed/locker")
+	list.Stderr = os.Stderr
+	dir, err := list.Output()
+	if err != nil {
+		return "", fmt.Errorf("find the repository: %w", err)
+	}
+	root := strings.TrimSpace(string(dir))
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		cache = os.TempDir()
