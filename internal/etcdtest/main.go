@@ -62,6 +62,10 @@ func exit(code int) {
 	os.Exit(code)
 }
 
+// Goroutines returns the number of other goroutines. It stops the world to count them, whereas
+// [runtime.NumGoroutine] can be off by dozens while the runtime is recycling finished goroutines.
+func Goroutines() int { return len(otherGoroutines()) }
+
 // otherGoroutines returns the stacks of all goroutines except the caller's and the one that package
 // os/signal keeps running once it has been used.
 func otherGoroutines() (stacks []string) {
