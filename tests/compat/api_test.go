@@ -11,6 +11,14 @@ import (
 	"golang.org/x/tools/go/packages"
 )
 
+// releases lists the commits whose API is promised, oldest first.
+var releases = []string{
+	"a44ef9fdce55f1d2805f9a934121bd51801bb346",
+	"17350bab50139e130fe7e90a1a4d5c0d9fb900e7",
+	firstRuns,
+	firstStatus,
+}
+
 // Every program that compiles with an earlier version still compiles with the current one.
 // Additions to the API are allowed.
 func TestAPI(t *testing.T) {
@@ -19,7 +27,11 @@ func TestAPI(t *testing.T) {
 	for _, folder := range []string{".", "lockertest", "extra/gocron", "extra/prometheus"} {
 		current[folder] = api(t, filepath.Join(root(t), folder))
 	}
-	for _, commit := range []string{released, beforeRuns, latest, latestAPI} {
+	commits := releases
+	if testing.Short() {
+		commits = []string{previous}
+	}
+	for _, commit := range commits {
 		before := checkout(t, commit)
 		for folder, now := range current {
 			for _, change := range apidiff.Changes(api(t, filepath.Join(before, folder)), now).Changes {

@@ -19,33 +19,20 @@ import (
 // flagOfHelp matches the name of a flag in the help output.
 var flagOfHelp = regexp.MustCompile(`(?m)^  -[\w-]+`)
 
-// shortLease matches a lease ID without leading zeros, which is how the released CLI printed it.
-var shortLease = regexp.MustCompile(`\b[0-9a-f]{12,15}\b`)
-
-// The current CLI can replace an earlier one, and the two can run side by side.
+// The current CLI can run side by side with earlier ones.
 func TestCommand(t *testing.T) {
-	t.Run("scripts for "+released[:7], func(t *testing.T) { testScripts(t, released, nil, nil) })
-	t.Run("scripts for "+latest[:7], func(t *testing.T) {
-		testScripts(t, latest, []string{"check", "top"}, []string{
-			"run -try -busy-status 0 HELD -- echo ran",
-			"run -n 2 FREE -- sh -c 'echo $LOCKER_NAME $LOCKER_SLOT'",
-			"run -s FREE -- $LOCKER run -try -x FREE -- echo ran",
-			"run -every 24h FREE -- echo ran && $LOCKER run -every 24h FREE -- echo ran && $LOCKER get FREE/.once && $LOCKER release -force FREE/.once",
-			"list -clients HELD",
-			"list -jobs -json FREE",
-			"check FREE >&2",
-			"check -within 0 FREE >&2",
-		})
-	})
-	t.Run("mixed with "+latest[:7], func(t *testing.T) { testMixedRuns(t, latest) })
+	long(t)
+	for _, commit := range since(firstRuns) {
+		t.Run(commit[:7], func(t *testing.T) { testMixedRuns(t, commit) })
+	}
 }
 
-// testScripts checks that the current CLI accepts every flag that the commit's does, and that
-// scripts get the same output and exit status from both. subcommands and scripts are tested in
-// addition to those that every version supports.
-func testScripts(t *testing.T, commit string, subcommands, scripts []string) {
-	before, current := build(t, checkout(t, commit), "./cmd/locker"), build(t, root(t), "./cmd/locker")
-	for _, name := range append(subcommands, "run", "list", "watch", "get", "release") {
+// The current CLI accepts every flag of the previous release, and scripts get the same output and
+// exit status from both.
+func TestScripts(t *testing.T) {
+	long(t)
+	before, current := build(t, checkout(t, previous), "./cmd/locker"), build(t, root(t), "./cmd/locker")
+	for _, name := range []string{"run", "list", "watch", "get", "release", "check", "top"} {
 		flags := flagOfHelp.FindAllString(outcome(t, before, "help "+name), -1)
 		require.NotEmpty(t, flags)
 		assert.Subset(t, flagOfHelp.FindAllString(outcome(t, current, "help "+name), -1), flags, name)
@@ -60,7 +47,7 @@ func testScripts(t *testing.T, commit string, subcommands, scripts []string) {
 	require.NoError(t, err)
 	defer unresponsive.Close()
 
-	for _, args := range append([]string{
+	for _, args := range []string{
 		"run FREE -- true",
 		"run FREE -- sh -c 'exit 37'",
 		"run FREE -- sh -c 'kill -KILL $$'",
@@ -82,13 +69,17 @@ func testScripts(t *testing.T, commit string, subcommands, scripts []string) {
 		"run -once 10 FREE -- true && $LOCKER get FREE/.once && $LOCKER release -force FREE/.once",
 		"run -once 2020-02-03T04:05:06+07:00 FREE -- true && $LOCKER get FREE/.once && $LOCKER release -force FREE/.once",
 		"no-such-command",
-	}, scripts...) {
+		"run -try -busy-status 0 HELD -- echo ran",
+		"run -n 2 FREE -- sh -c 'echo $LOCKER_NAME $LOCKER_SLOT'",
+		"run -s FREE -- $LOCKER run -try -x FREE -- echo ran",
+		"run -every 24h FREE -- echo ran && $LOCKER run -every 24h FREE -- echo ran && $LOCKER get FREE/.once && $LOCKER release -force FREE/.once",
+		"list -clients HELD",
+		"list -jobs -json FREE",
+		"check FREE >&2",
+		"check -within 0 FREE >&2",
+	} {
 		args = strings.NewReplacer("FREE", etcdtest.NewName(), "HELD", held, "UNRESPONSIVE", unresponsive.Addr().String()).Replace(args)
 		old, now := outcome(t, before, args), outcome(t, current, args)
-		if lease := shortLease.FindString(old); lease != "" {
-			zeros := strings.Repeat("0", 16-len(lease))
-			old = strings.NewReplacer(lease, zeros+lease, "LEASE", "LEASE"+strings.Repeat(" ", len(zeros))).Replace(old)
-		}
 		if strings.Contains(args, "-json") {
 			now = sameFields(t, old, now)
 		}

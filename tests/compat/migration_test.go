@@ -12,6 +12,7 @@ import (
 // describes. During each one, workers of two versions compete for the lock. A worker gets its
 // version from the name that it is invoked by.
 func TestMigration(t *testing.T) {
+	long(t)
 	worker, dir := build(t, filepath.Join(root(t), "tests", "compat"), "./worker", "-tags=migration"), t.TempDir()
 	for _, versions := range [][3]string{{"Mutex", "Do+Mutex", "Do"}, {"Election", "Lead+Election", "Lead"}} {
 		var programs []string

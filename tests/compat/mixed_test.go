@@ -31,7 +31,13 @@ func (v version) clients() map[string]string {
 }
 
 // A deploy is a rolling deploy in progress, in which two versions use the same keys.
-type deploy struct{ earlier, current version }
+type deploy struct {
+	earlier, current version
+
+	// predatesStatus reports whether the earlier version is older than firstStatus, and so knows
+	// neither failed runs nor detached locks.
+	predatesStatus bool
+}
 
 // testMixedRuns checks that the CLI and the library of commit share every kind of lock with the
 // current CLI and library, in both directions, and that both CLIs report the same state.
@@ -43,6 +49,7 @@ func testMixedRuns(t *testing.T, commit string) {
 	d := deploy{
 		version{"earlier", build(t, before, "./cmd/locker"), build(t, before, "./runner"), build(t, before, "./shares")},
 		version{"current", build(t, root(t), "./cmd/locker"), build(t, folder, "./runner"), build(t, folder, "./shares")},
+		commit == firstRuns,
 	}
 	parallel := func(name string, test func(t *testing.T)) {
 		t.Run(name, func(t *testing.T) {
@@ -150,7 +157,7 @@ func (d deploy) testJob(t *testing.T, a, b, cli string) {
 		t.Helper()
 		check(succeeded)
 		require.Contains(t, d.requireSame(t, "list -jobs -json "+l.name), `"tick":"`+tick(day)+`"`)
-		d.requireSame(t, "check -prometheus "+l.name+" | grep -v '^#'")
+		d.requireSame(t, "check -prometheus "+l.name+" | grep ^locker_job_finished_timestamp_seconds")
 		if !failing {
 			require.NotContains(t, outcome(t, d.current.cli, "list -jobs -json "+l.name), "failing_since")
 		}
@@ -159,7 +166,11 @@ func (d deploy) testJob(t *testing.T, a, b, cli string) {
 	// A failure leaves the tick due. The current version records it before there is a tick key.
 	require.Equal(t, failed, job(a, 1, 7))
 	check("exit status 2")
-	require.Equal(t, succeeded, outcome(t, d.earlier.cli, "list -jobs -json "+l.name))
+	if d.predatesStatus {
+		require.Equal(t, succeeded, outcome(t, d.earlier.cli, "list -jobs -json "+l.name))
+	} else {
+		require.Contains(t, d.requireSame(t, "list -jobs -json "+l.name), "failing_since")
+	}
 	require.Equal(t, ran, job(b, 1, 0))
 	require.Equal(t, skipped, job(a, 1, 0))
 	requireLast(1, false)
@@ -223,7 +234,7 @@ func testForcedRelease(t *testing.T, program, cli string) {
 	l.requireHistory(t, "+0 +1 -1")
 }
 
-// testDetached checks that the earlier CLI treats a detached lock as an ordinary held lock.
+// testDetached checks that the earlier CLI waits for a detached lock, and can force-release it.
 func (d deploy) testDetached(t *testing.T) {
 	ctx, l, cli := t.Context(), newLock(t, 0), d.earlier.cli
 	client, err := locker.New(machines, 10, 60, ctx)
@@ -241,7 +252,7 @@ func (d deploy) testDetached(t *testing.T) {
 	require.Equal(t, busy, l.try(t, cli, ""))
 	l.enqueue(t, cli)
 	require.Equal(t, "detached\n"+succeeded, d.requireSame(t, "get "+l.name))
-	d.requireSame(t, "list -json "+l.name)
+	d.requireSame(t, "list -json "+l.name+` | sed 's/"expires_in":[0-9]*/"expires_in":0/'`) // it counts down
 	_, err = client.Extend(ctx, l.name, h.Token)
 	require.NoError(t, err)
 	require.NoError(t, client.Release(ctx, l.name, h.Token))
@@ -255,9 +266,16 @@ func (d deploy) testDetached(t *testing.T) {
 	require.Equal(t, 1, l.holder(t))
 	l.finish(t, 1)
 
-	// The earlier CLI overwrites the key and then waits for the lease to expire, as it does for any
-	// holder that sends no keepalives. The token is invalid from the overwrite on.
 	h = detach()
+	if !d.predatesStatus {
+		require.Equal(t, succeeded, outcome(t, cli, "release -force "+l.name+" >&2"))
+		require.ErrorIs(t, client.Release(ctx, l.name, h.Token), locker.ErrLost)
+		l.requireHistory(t, "+0 -0 +1 -1")
+		return
+	}
+
+	// A CLI that predates detached locks overwrites the key and then waits for the lease to expire,
+	// as it does for any holder that sends no keepalives. The overwrite invalidates the token.
 	release := exec.CommandContext(ctx, cli, "release", "-endpoints", strings.Join(machines, ","), "-force", l.name)
 	require.NoError(t, release.Start())
 	etcdtest.EventuallyWithin(t, soon, "the key has been overwritten", func() bool { return l.keys(t)[0].ModRevision > h.Token })

@@ -14,14 +14,14 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// Clients of four versions share a read-write lock, and a writer never overlaps with another
+// Earlier and current clients share a read-write lock, and a writer never overlaps with another
 // holder.
 func TestReaders(t *testing.T) {
 	t.Parallel()
 	folder := filepath.Join(root(t), "tests", "compat")
 	current := build(t, folder, "./readers")
 	programs := []string{current, current}
-	for _, commit := range []string{firstShares, beforeRuns, latest} {
+	for _, commit := range since(firstShares) {
 		before := checkout(t, commit)
 		require.NoError(t, os.CopyFS(filepath.Join(before, "readers"), os.DirFS(filepath.Join(folder, "readers"))))
 		programs = append(programs, build(t, before, "./readers"))

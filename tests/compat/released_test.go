@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -16,73 +17,51 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// changed lists, for each version, the tests that the current code is allowed to fail, and why.
-var changed = map[string]map[string]string{released: {
-	"TestOddArguments": "A TTL of more than a year is rejected as a time.Duration passed by mistake.",
-	"TestTTL_Duration": "The same.",
+// changed lists the tests of the previous release that the current code may fail, and why. Each has
+// a current version with the same name.
+var changed = map[string]string{
+	"TestHelp":        "the help is now wrapped at 80 columns, so it has more lines",
+	"TestOnce":        rewordedSkip,
+	"TestOnce_Every":  rewordedSkip,
+	"TestOnce_Number": rewordedSkip,
+	"TestOnce_Week":   rewordedSkip,
+}
 
-	"TestLockWait_CtxEnds": "If etcd doesn't respond before the context's deadline, the error is ErrNoAnswer.",
-	"TestHolders_CtxEnds":  "The same.",
+const rewordedSkip = "the message about a skipped tick was reworded"
 
-	"TestSchedule_Changed": "Changing the schedule no longer triggers a run.",
-
-	"TestHolders":           "It compares whole values, and Holder has the new field LeaseID.",
-	"TestFollow":            "The same.",
-	"TestSemaphore_Holders": "The same.",
-}, beforeRuns: {
-	"TestSchedule_Changed": "Changing the schedule no longer triggers a run.",
-	"TestShare_FnPanics":   "It calls runtime.Goexit in place of a panic, and that counts as a return.",
-	"TestReport_JSON":      "A failed wait behind another goroutine of the same client now names the holder.",
-
-	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
-
-	// With jitter, the first poll of the outage can start too late to time out before the deadline.
-	// The error then matches both ErrNoAnswer and LockDenied, as it did in this version.
-	"TestOnce_CtxEndsAfterAnOutage/10s": "It is flaky on its own version too, and latest has the corrected test.",
-}, latest: {
-	"TestClose_LeavesNothing": "It lists all keys of a job, which now include its record.",
-
-	"TestArguments_Dash/run_-every_1d_NAME_--_echo_ran": "Durations accept days, so 1d is no longer a usage error.",
-}}
-
-// skipPattern returns a value for -test.skip that matches the commit's changed tests and subtests.
-func skipPattern(commit string) string {
+// skipPattern returns a value for -test.skip that matches the changed tests and subtests.
+func skipPattern() string {
 	var patterns []string
-	for name := range changed[commit] {
+	for name := range changed {
 		patterns = append(patterns, "^"+strings.ReplaceAll(name, "/", "$/^")+"$")
 	}
 	return strings.Join(patterns, "|")
 }
 
-// The current code passes the black-box tests of earlier versions. The first case is a program
-// written for the original package. The second, package peers, has tests adapted from etcd's Mutex
-// and Election, from the original package and from Jepsen.
+// The current code passes the black-box tests of the original package and of the previous release.
 func TestReleasedTests(t *testing.T) {
+	long(t)
 	for _, c := range []struct {
 		commit, module, pkg string
 		files               []string
 	}{
+		// A program written for the original package.
 		{"87323a0fe98a4a9bdecec80614da9f6f82caeccb", ".", ".", []string{"fork_test.go", "export_test.go", "main_test.go"}},
+		// Tests adapted from the original package, from etcd's Mutex and Election, and from Jepsen.
 		{firstSemaphores, "tests", "./compat/peers", []string{"tests/peers/*.go"}},
-		// The test helpers of these versions need internal/request.
-		{released, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
-		{released, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
-		{beforeRuns, ".", ".", []string{"*_test.go", "internal/request/*.go"}},
-		{beforeRuns, ".", "./lockertest", []string{"lockertest/*_test.go", "internal/request/*.go"}},
-		{beforeRuns, "examples/service", ".", []string{"examples/service/*.go", "internal/request/*.go"}},
-		{beforeRuns, "extra/gocron", ".", []string{"extra/gocron/*_test.go", "internal/request/*.go"}},
-		{beforeRuns, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go", "internal/request/*.go"}},
-		{latest, ".", ".", []string{"*_test.go"}},
-		{latest, ".", "./lockertest", []string{"lockertest/*_test.go"}},
-		{latest, "examples/service", ".", []string{"examples/service/*.go"}},
-		{latest, "extra/gocron", ".", []string{"extra/gocron/*_test.go"}},
-		{latest, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go"}},
-		{latest, "tests/command", ".", []string{"tests/command/*_test.go"}}, // builds the current CLI
+
+		{previous, ".", ".", []string{"*_test.go"}},
+		{previous, ".", "./lockertest", []string{"lockertest/*_test.go"}},
+		{previous, "examples/service", ".", []string{"examples/service/*.go"}},
+		{previous, "extra/gocron", ".", []string{"extra/gocron/*_test.go"}},
+		{previous, "extra/prometheus", ".", []string{"extra/prometheus/*_test.go"}},
+		{previous, "tests/command", ".", []string{"tests/command/*_test.go"}}, // builds the current CLI
 	} {
 		t.Run(c.commit[:7]+" "+path.Join(c.module, c.pkg), func(t *testing.T) {
 			program := filepath.Join(t.TempDir(), "released.test")
-			run(t, exec.CommandContext(t.Context(), "go", "test", "-C", filepath.Join(root(t), c.module), "-vet=off", "-overlay", overlay(t, c.commit, c.files), "-c", "-o", program, c.pkg))
-			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern(c.commit))
+			// The earlier test helpers find the repository with runtime.Caller, which -trimpath breaks.
+			run(t, exec.CommandContext(t.Context(), "go", "test", "-C", filepath.Join(root(t), c.module), "-trimpath=false", "-vet=off", "-overlay", overlay(t, c.commit, c.files), "-c", "-o", program, c.pkg))
+			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern())
 			cmd.Dir = filepath.Join(root(t), c.module)
 			cmd.Env = append(os.Environ(), "LOCKER_ENDPOINTS="+strings.Join(machines, ","))
 			out, err := cmd.CombinedOutput()
@@ -116,8 +95,15 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 		for _, file := range files {
 			// A separate module now lives in tests/peers.
 			name := strings.Replace(strings.TrimPrefix(file, before), "tests/peers", "tests/compat/peers", 1)
-			replace[current+name] = withCurrentWording(t, file)
+			replace[current+name] = file
 		}
+	}
+	// The CLI's tests run the scripts in its documentation, so they need the commit's own page.
+	if test := replace[filepath.Join(current, "tests/command/page_test.go")]; test != "" {
+		source, err := os.ReadFile(test)
+		require.NoError(t, err)
+		edited := strings.Replace(string(source), `"..", "..", "docs"`, strconv.Quote(filepath.Join(before, "docs")), 1)
+		require.NoError(t, os.WriteFile(test, []byte(edited), 0o600))
 	}
 	text, err := json.Marshal(map[string]any{"Replace": replace})
 	require.NoError(t, err)

@@ -28,7 +28,7 @@ func TestVersions(t *testing.T) {
 	folder := filepath.Join(root(t), "tests", "compat")
 	worker, slots := build(t, folder, "./worker"), build(t, folder, "./worker", "-tags=slots")
 	once, schedule := build(t, folder, "./ticks"), build(t, folder, "./ticks", "-tags=schedule")
-	for _, commit := range []string{firstLocks, firstSemaphores, released, firstShares, beforeRuns, latest} {
+	for _, commit := range since(firstLocks) {
 		before := checkout(t, commit)
 		for _, program := range []string{"worker", "ticks", "try"} {
 			require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))

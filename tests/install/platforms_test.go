@@ -15,6 +15,9 @@ import (
 // The library and the CLI compile for platforms that CI doesn't run on. The test type-checks all
 // packages from source, which finds the same errors as go build in a tenth of the time.
 func TestPlatforms(t *testing.T) {
+	if testing.Short() {
+		t.Skip("skipping a long test in short mode")
+	}
 	for _, platform := range []string{"darwin/amd64", "freebsd/amd64", "windows/amd64", "aix/ppc64"} {
 		t.Run(platform, func(t *testing.T) {
 			goos, goarch, _ := strings.Cut(platform, "/")
