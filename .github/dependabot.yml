@@ -1,7 +1,9 @@
 version: 2
 
 updates:
-  # The library asks for the lowest versions that will do, so that no service is moved to others: security updates alone.
+  # The library requires the oldest safe versions, to avoid forcing upgrades on its users, so it gets
+  # only security updates. Run bash .ci/update on such a pull request to bring the nested modules
+  # in line.
   - package-ecosystem: gomod
     directory: /
     schedule: { interval: weekly }
@@ -19,13 +21,13 @@ updates:
     groups:
       tests: { patterns: ["*"] }
 
-  # The older servers stay at their minor version. 3.4 gets no more releases, and 3.5.7 is the
-  # oldest supported 3.5.
+  # These servers are pinned: 3.4 gets no more releases, and 3.5.7 is the oldest supported 3.5.
   - package-ecosystem: gomod
     directories: [/tests/versions/etcd34, /tests/versions/etcd357]
     schedule: { interval: monthly }
     open-pull-requests-limit: 0
 
+  # These servers get only patch releases.
   - package-ecosystem: gomod
     directories: [/tests/versions/etcd35, /tests/versions/etcd36]
     schedule: { interval: monthly }

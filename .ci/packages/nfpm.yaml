@@ -1,4 +1,4 @@
-# The packages for Debian, Fedora, Alpine and their relatives. The script build sets the variables.
+# Describes the deb, rpm and apk packages. The build script in this directory sets the variables.
 name: locker
 version: ${VERSION}
 arch: ${ARCH}

@@ -1,4 +1,4 @@
-# Builds the packages of the command when a version is tagged, and attaches them to a release.
+# Creates a release when a version is tagged, and attaches the CLI's packages to it.
 name: Release
 
 on:
@@ -16,13 +16,13 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the program has its version from the tag
+          fetch-depth: 0 # the binary gets its version from the tag
           persist-credentials: false
       - uses: actions/setup-go@v6
         with:
           go-version: 1.26.x
           check-latest: true
-          cache: false # other workflows can write to the cache
+          cache: false # other workflows can write to the cache, so a release must not trust it
       - run: bash .ci/run packages
       - run: gh release create "$GITHUB_REF_NAME" dist/* --verify-tag --prerelease=${{ contains(github.ref_name, '-') }} --notes "[Changes]($URL/CHANGELOG.md), [installation]($URL/docs/command.md#install)"
         env:

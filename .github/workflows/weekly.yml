@@ -1,10 +1,13 @@
-# All checks, also those that take hours. GitHub disables the schedule of a repository without a
-# commit for 60 days, and with it the whole file. So the checks of changes are in ci.yml.
+# Runs every check, including the long ones, to try fresh seeds and to catch new vulnerabilities and
+# new releases of Go.
+#
+# GitHub disables a scheduled workflow after 60 days without repository activity. The checks for
+# each change are therefore in a separate file, ci.yml.
 name: Weekly
 
 on:
   schedule:
-    - cron: "17 4 * * 1" # for new vulnerabilities, new seeds, the newest Go, and all versions of etcd
+    - cron: "17 4 * * 1"
   workflow_dispatch:
 
 permissions:
@@ -15,8 +18,24 @@ jobs:
     uses: ./.github/workflows/ci.yml
 
   weekly:
+    name: ${{ matrix.steps }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 110
+    strategy:
+      fail-fast: false
+      matrix:
+        steps:
+          - bench busy peers
+          - alerts controller packages
+          - newest
+          - compat
+          - versions
+          - everyday-full
+          - simulations
+          - delays
+          - explorations
+          - year
+          - campaign
     steps:
       - uses: actions/checkout@v5
         with:
@@ -25,5 +44,5 @@ jobs:
         with:
           go-version: 1.26.x
           check-latest: true
-          cache-dependency-path: "**/*.sum"
-      - run: bash .ci/run bench busy newest compat alerts controller packages versions everyday-full simulations delays explorations year campaign
+          cache: false # leaves the repository's cache quota to ci.yml
+      - run: bash .ci/run ${{ matrix.steps }}
