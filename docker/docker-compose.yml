@@ -1,14 +1,17 @@
-# Three etcd members for people to try locker against: clients on 127.0.0.1:2379, :2380 and :2381.
-# Valid for `docker compose` and for docker-compose 1.29, which has no --wait: there `up -d`, and then `ps` until all are healthy.
+# A three-member etcd cluster for trying out locker, on ports 2379, 2380 and 2381 of 127.0.0.1.
 #
-# Each member advertises the address under which the host reaches it, so a client that asks the cluster for its
-# members can use the answer. Among themselves the members talk by service name, on the network of this project, which .env names.
+# This file also works with docker-compose 1.29. That version has no --wait, so run `up -d`, and then
+# `ps` until all members are healthy.
+#
+# Each member advertises its address on the host, so clients can use endpoint auto-sync. The members
+# reach each other by service name, on the network of the Compose project that is named in .env.
 
 x-member: &member
   image: gcr.io/etcd-development/etcd:v3.7.3
-  restart: unless-stopped # the members come back with docker, after a crash or a reboot
+  restart: unless-stopped # restart after a crash or a reboot
   healthcheck:
-    # The image has no shell. "health" is a read that needs the quorum, so a healthy member means a cluster at work.
+    # The image has no shell, so run etcdctl directly. The check is a linearizable read, which
+    # succeeds only if the cluster has quorum.
     test: ["CMD", "/usr/local/bin/etcdctl", "endpoint", "health"]
     interval: 2s
     timeout: 6s
