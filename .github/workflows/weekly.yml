@@ -27,7 +27,7 @@ jobs:
         steps:
           - bench busy peers
           - alerts controller packages
-          - newest
+          - clients newest
           - compat
           - versions
           - everyday-full
