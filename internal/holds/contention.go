@@ -15,8 +15,9 @@ type contention struct {
 // Contended returns a channel that is closed once another caller is waiting for h's lock.
 //
 // The Table itself notices goroutines in this client that wait for the same name. To find any other
-// waiter, the first call runs await in a new goroutine. await must block until it finds a waiter in
-// etcd or its context is canceled, and report whether it found one.
+// waiter, the first call to Contended runs the await function in a new goroutine. That function
+// must block until it finds a waiter in etcd or its context is canceled, and report whether it
+// found one.
 func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -20,7 +20,8 @@ func HeldBy(value string) Obstacle { return Obstacle{Taken: true, Holder: value}
 // Exists reports whether o is a current or a past obstacle.
 func (o Obstacle) Exists() bool { return o.Taken || !o.Cleared.IsZero() }
 
-// Past returns o as an obstacle that has been cleared.
+// Past returns a copy of o that is marked as cleared now. If o.Taken is already false, it returns o
+// unchanged.
 func (o Obstacle) Past() Obstacle {
 	if o.Taken {
 		o.Taken, o.Cleared = false, time.Now()
@@ -28,7 +29,8 @@ func (o Obstacle) Past() Obstacle {
 	return o
 }
 
-// Or returns o if it exists, and otherwise the obstacle from an earlier step of the same call.
+// Or returns o if it is a current or a past obstacle. Otherwise it returns earlier, the obstacle
+// from a previous step of the same call, with its Err replaced by o.Err.
 func (o Obstacle) Or(earlier Obstacle) Obstacle {
 	if o.Exists() {
 		return o
@@ -37,7 +39,8 @@ func (o Obstacle) Or(earlier Obstacle) Obstacle {
 	return earlier
 }
 
-// Met returns o, unless it was cleared before w began to wait.
+// Met returns the obstacle that w ran into during its wait. That is o, or the zero Obstacle if o
+// was cleared before w began to wait.
 func (w *Waiter) Met(o Obstacle) Obstacle {
 	if !o.Taken && o.Cleared.Before(w.called) {
 		return Obstacle{}

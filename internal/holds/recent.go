@@ -7,8 +7,8 @@ import "hash/maphash"
 // key as the client's own.
 const maxRecent = 1000
 
-// recentNames remembers the last maxRecent to 2*maxRecent distinct names. It stores hashes, because
-// names can be large.
+// recentNames remembers the most recently added names: at least maxRecent distinct ones, and at
+// most twice that many. It stores hashes, because names can be large.
 type recentNames struct{ newer, older map[uint64]struct{} }
 
 var nameSeed = maphash.MakeSeed()

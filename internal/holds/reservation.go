@@ -17,10 +17,13 @@ type Reservation struct {
 
 func (r Reservation) recordLocked() *record { return r.table.records[r.Name] }
 
-// TryReserve reserves name if it is free and has no waiters, and returns the state that it found.
-// If found is Free, the caller now has the Reservation r. If found is Reserved, another goroutine
-// has the reservation or an owner is about to take it, and the caller can wait on other for the
-// outcome.
+// TryReserve reserves name if it is free and has no waiters. found is the state that the name was
+// in:
+//
+//   - Free: the caller now has the Reservation r.
+//   - Reserved: another goroutine has the reservation, or an owner is about to take it. The caller
+//     can wait for the outcome with the returned [Attempt].
+//   - Queued or Held: this client is already in the lock's queue, or holds the lock.
 func (t *Table) TryReserve(name string) (r Reservation, found State, other *Attempt) {
 	if h := t.Status(name).Hold; h != nil && !h.Lease.Alive() { // LoseAll has not run yet
 		t.Lose(h, h.Lease.Err())
@@ -46,7 +49,7 @@ func (t *Table) TryReserve(name string) (r Reservation, found State, other *Atte
 // An Attempt lets a goroutine wait for the outcome of another goroutine's [Reservation].
 type Attempt struct {
 	Done     chan struct{} // closed when the reservation ends or finds the lock already held
-	Obstacle Obstacle      // valid once Done is closed; Taken if the lock was already held
+	Obstacle Obstacle      // valid once Done is closed; its Taken field is set if the lock was held
 }
 
 func (r *record) endAttempt(o Obstacle) {
@@ -57,9 +60,9 @@ func (r *record) endAttempt(o Obstacle) {
 	}
 }
 
-// Use records that the name's key counts toward the key limit of l, which may be nil. The caller
-// must already have reserved room on l. The Table gives that room back when the name becomes free,
-// or on the next call to Use.
+// Use records that the name's key counts toward the key limit of the lease l, which may be nil. The
+// caller must already have reserved room for the key on l. The Table unreserves that room when the
+// name becomes free, or on the next call to Use.
 func (r Reservation) Use(l *etcd.Lease) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -71,8 +74,8 @@ func (r *record) use(l *etcd.Lease) {
 	r.lease = l
 }
 
-// Report records what is keeping this client from acquiring the lock. If the lock is already held,
-// it also completes the [Attempt] that other goroutines are waiting on.
+// Report records what is keeping this client from acquiring the lock. If o.Taken is true, it also
+// completes the [Attempt] that other goroutines are waiting on.
 func (r Reservation) Report(o Obstacle) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -85,9 +88,13 @@ func (r Reservation) Report(o Obstacle) {
 // NotQueued takes the place of a queue entry's revision when the client has no entry.
 const NotQueued = math.MaxInt64
 
-// SetQueue records the CreateRevision of the client's entry in the lock's queue. entered is 0 while
-// the client is joining the queue, and [NotQueued] if it has no entry. The entry must be attached
-// to the lease that was passed to [Reservation.Use].
+// SetQueue records the state of the client's entry in the lock's queue. The argument is one of:
+//
+//   - the entry's CreateRevision,
+//   - 0, while the client is joining the queue, or
+//   - [NotQueued], if the client has no entry.
+//
+// The entry must be attached to the lease that was passed to [Reservation.Use].
 func (r Reservation) SetQueue(entered int64) {
 	r.table.mu.Lock()
 	defer r.table.mu.Unlock()
@@ -127,11 +134,14 @@ func (r Reservation) YieldTo(o Obstacle) {
 	r.table.settleLocked(r.Name, Free, o)
 }
 
-// settleLocked moves name to the state Free or Held, and completes its [Attempt] with o.
+// settleLocked sets name's state, which must be Free or Held, and completes its [Attempt] with the
+// obstacle o.
 func (t *Table) settleLocked(name string, to State, o Obstacle) {
 	r := t.records[name]
 	r.endAttempt(o)
-	if to == Free && !r.waiters.empty() { // the waiters remember what they have been waiting for
+	if to == Free && !r.waiters.empty() {
+		// Keep the earlier obstacle as a past one, so that a wait that fails now can still report
+		// what it was waiting for.
 		earlier := r.currentObstacle()
 		earlier.Taken, earlier.Behind = earlier.Taken || r.state == Held, true
 		o = o.Or(earlier.Past())
