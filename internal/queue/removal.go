@@ -19,14 +19,14 @@ type removal struct {
 	seen     time.Time
 }
 
-// isHandoff reports whether lock, which is under this client's lease, could have been put by the
-// commit that deleted the entry.
+// isHandoff reports whether the lock key could have been put by the commit that deleted the entry.
+// The caller must have checked that the key is under this client's lease.
 func (r removal) isHandoff(lock *mvccpb.KeyValue) bool {
 	return r.revision == 0 || r.revision == lock.ModRevision
 }
 
-// remaining returns how much longer to wait for the watch on locks to deliver the second half of a
-// handoff. A result of zero or less means that only a read can settle the matter.
+// remaining returns how much longer to wait for the mirror's watch to deliver the second half of a
+// handoff. If the result is zero or less, only a read can show whether there was a handoff.
 func (r removal) remaining(locks *Mirror) time.Duration {
 	if r.revision == 0 || !locks.awaits(r.revision) {
 		return 0
