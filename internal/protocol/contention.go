@@ -33,8 +33,8 @@ func (c *Client) Contended(h *holds.Hold) <-chan struct{} {
 	})
 }
 
-// watchDoor calls found when a writer has acquired a read-write lock's door, and is therefore
-// waiting for its readers. All the readers of a client share one watch.
+// watchDoor calls the found callback when a writer has acquired a read-write lock's door, and is
+// therefore waiting for the lock's readers. All the readers in a client share one watch.
 func (c *Client) watchDoor(ctx context.Context, name string, found func()) error {
 	following, leave := c.Follow(keys.Door(name), func(door *mvccpb.KeyValue) {
 		if keys.Writes(door) {
@@ -50,7 +50,8 @@ func (c *Client) watchDoor(ctx context.Context, name string, found func()) error
 	}
 }
 
-// watchQueue calls found when the queue has an entry for a client that could be given h's lock.
+// watchQueue calls the found callback when the queue has an entry for a client that could be given
+// h's lock.
 func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier, found func()) error {
 	queue := keys.QueueOf(h.Name)
 	prefix := queue + keys.QueueInfix
@@ -67,7 +68,9 @@ func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier
 		if !missed {
 			return nil
 		}
-		for _, limit := range []int64{1, 0} { // one entry nearly always decides, and a queue can be long
+		// Read one entry first, and the whole queue (limit 0) only if necessary. One entry is
+		// nearly always enough, and a queue can be long.
+		for _, limit := range []int64{1, 0} {
 			r := c.etcd.Commit(c.etcd.Patiently(ctx), &pb.TxnRequest{Success: []*pb.RequestOp{keys.Page(prefix, prefix, limit)}})
 			if r.Err != nil {
 				return r.Err

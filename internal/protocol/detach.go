@@ -32,8 +32,8 @@ var (
 // is released in the background.
 //
 // Detach ends h before it sends any request, because from then on the client's own lease no longer
-// determines how long the lock lasts. That cancels the contexts derived from h, which may include
-// ctx; see [DespiteDetach].
+// determines how long the lock lasts. Ending h cancels the contexts derived from it, and ctx may be
+// one of them; see [DespiteDetach].
 func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (token int64, err error) {
 	ctx, cancel := DespiteDetach(ctx)
 	defer cancel()
@@ -97,11 +97,11 @@ func DespiteDetach(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithoutCancel(ctx), func() {}
 }
 
-// moveToNewLease grants the lease of a detached lock and attaches the key to it. After an error,
-// lease is nonzero if that lease may exist.
+// moveToNewLease grants the lease of a detached lock and attaches the key to it. Even after an
+// error, the returned lease ID is nonzero if etcd may have granted that lease.
 func (c *Client) moveToNewLease(ctx context.Context, g holds.Grant, ttl time.Duration) (lease, token int64, err error) {
-	// ctx doesn't cancel the grant, because the revocation that follows could overtake it and leave
-	// an empty lease for the whole TTL.
+	// Don't let ctx cancel the request that grants the lease. The revocation that follows a
+	// cancellation could overtake that request, which would leave an empty lease for the whole TTL.
 	limit := c.etcd.Within(c.live)
 	if lease, err = c.etcd.GrantUnrenewed(limit, ttl, keys.DetachedTag); err != nil || ctx.Err() != nil {
 		return lease, 0, cmp.Or(context.Cause(ctx), err)
@@ -131,8 +131,9 @@ func (c *Client) moveToNewLease(ctx context.Context, g holds.Grant, ttl time.Dur
 	return lease, 0, fmt.Errorf("%w: %w", holds.ErrLost, errKeyChanged)
 }
 
-// undoDetach releases a lock after a failed Detach, whichever lease the key has. It releases the
-// attached lock first, because after that no late request can move the key.
+// undoDetach releases a lock after a failed Detach, whether or not the key has moved to the new
+// lease. It first releases the lock under the client's own lease, because after that no late
+// request can move the key. It then revokes the new lease, unless its ID is 0.
 func (c *Client) undoDetach(g holds.Grant, lease int64) {
 	c.newRelease(c.etcd.Within(c.live), g, nil).finishLater()
 	for lease != 0 {
@@ -212,8 +213,9 @@ func (c *Client) readWithFirstWaiter(limit etcd.Limit, name string) (lock, first
 	return keys.At(r.Value, 0), keys.At(r.Value, 1), nil
 }
 
-// handOffDetached tries once to hand a detached lock to a waiter, and reports whether the lock is
-// released. If the waiter has left or etcd rejects the handoff, revoking the lease still works.
+// handOffDetached tries once to hand a detached lock to a waiter, and reports whether that released
+// the lock. It is not an error if the waiter has left or etcd rejects the handoff, because the
+// caller can still release the lock by revoking its lease.
 func (c *Client) handOffDetached(limit etcd.Limit, lock, entry *mvccpb.KeyValue) (released bool, err error) {
 	name := string(lock.Key)
 	// The name isn't reserved, so a group commit could contain a second write to the same key.

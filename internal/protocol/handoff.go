@@ -33,7 +33,7 @@ type release struct {
 
 	localWaiter holds.Want         // the first goroutine waiting in this client; zero if there is none
 	first       *mvccpb.KeyValue   // the first queue entry, as far as is known; nil if the queue seems empty
-	behind      []*mvccpb.KeyValue // the entries behind first; only for a slot
+	behind      []*mvccpb.KeyValue // the entries behind r.first; only for a slot
 
 	token    int64 // the key's ModRevision when this client last wrote it
 	deletes  bool  // delete the key even if there are waiters
@@ -42,9 +42,11 @@ type release struct {
 	loss     error // why the lock turned out not to be held; nil if it was
 }
 
-// guessQueue sets r.first from what the client's watches have reported. If they don't know, but the
-// client had to wait for the lock, others are probably waiting too. In that case it reads the
-// queue, because a read costs etcd less than a failed transaction.
+// guessQueue sets r.first from what the watches of the queue entry e have reported. e may be nil.
+//
+// If the watches can't tell, guessQueue assumes that the queue is empty, unless the client had to
+// wait for this lock. In that case other clients are probably waiting too, so it reads the queue. A
+// read costs etcd less than a failed transaction.
 func (r *release) guessQueue(e *queue.Entry) {
 	switch first, likely := e.Successor(); {
 	case likely:
@@ -77,7 +79,7 @@ func (r *release) noteQueue(resp *pb.ResponseOp) {
 }
 
 // send commits transactions until the lock is released. If the lock passed to the local waiter,
-// send returns its token.
+// send returns that waiter's fencing token.
 func (r *release) send() (newToken int64, err error) {
 	for {
 		r.removeAbandoned()
@@ -132,15 +134,16 @@ func (r *release) removeAbandoned() {
 	}
 }
 
-// abandoned reports whether a queue entry belongs to no waiter, because an external writer created
-// it or it is one of this client's leftovers. l is the lease that this client is using for the
-// lock.
+// abandoned reports whether a queue entry belongs to no waiter. Such an entry was either created by
+// an external writer or is one of this client's leftovers. name is the name of the queue, and l is
+// the lease that this client is using for the lock.
 func (c *Client) abandoned(l *etcd.Lease, name string, entry *mvccpb.KeyValue) bool {
 	return !keys.IsEntry(name, entry) || c.etcd.Owns(l, entry.Lease) && !c.names.Status(name).Awaits(entry.Lease, math.MaxInt64)
 }
 
-// ifOurs returns a transaction that applies ops if the key is as this client wrote it and the
-// optional comparison also holds. Its else branch comes from [release.reads].
+// ifOurs returns a transaction that applies ops if the key is still as this client wrote it. The
+// first argument is an additional comparison that must hold, or nil. The transaction has no else
+// branch yet; [release.reads] builds that.
 func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest {
 	t := &pb.TxnRequest{Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)), Success: ops}
 	if also != nil {
@@ -186,8 +189,8 @@ func (r *release) handoff(entry *mvccpb.KeyValue, value string) *pb.TxnRequest {
 	return r.ifOurs(keys.Unchanged(string(entry.Key), entry.ModRevision), keys.Handoff(r.grant.Name, value, entry)...)
 }
 
-// reconsider works out why a transaction's comparison failed from kv, the key that it found, and
-// reports whether to try again.
+// reconsider works out why a transaction's comparison failed, and reports whether to try again. kv
+// is the lock's key as that transaction found it, or nil.
 func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 	l := r.grant.Lease
 	ours := kv != nil && kv.Lease == int64(l.ID)
@@ -196,15 +199,18 @@ func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 		r.tries++
 		r.deletes = r.deletes || r.tries >= maxTries
 		return true
-	case r.repeated && (ours || l.Alive()): // an earlier attempt released the lock or passed it to the local waiter
+	case r.repeated && (ours || l.Alive()):
+		// An earlier attempt released the lock or passed it to the local waiter.
 	case r.client.open.Err() != nil: // Close may have revoked the lease
 		r.loss = holds.ErrClosed
 	default: // an external writer changed the key
 		r.loss = holds.ErrLost
 	}
-	if !ours || r.client.names.Status(keys.QueueOf(r.grant.Name)).Awaits(kv.Lease, kv.ModRevision) { // the lock has moved on, perhaps to an entry of this client
+	if !ours || r.client.names.Status(keys.QueueOf(r.grant.Name)).Awaits(kv.Lease, kv.ModRevision) {
+		// The key is gone, belongs to another lease, or was handed off to this client's own queue
+		// entry. There is nothing left to release.
 		return false
 	}
-	r.token = kv.ModRevision // whichever request wrote the key, it has to go
+	r.token = kv.ModRevision // the key is still on this lease, so release it, whoever wrote it
 	return true
 }

@@ -17,16 +17,18 @@ type oneLock struct {
 }
 
 func (l oneLock) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e *queue.Entry) result {
-	if e != nil || l.names.Status(l.name).Obstacle.Taken { // probably contended, and joining the queue acquires a free lock anyway
+	if e != nil || l.names.Status(l.name).Obstacle.Taken {
+		// The lock is probably contended. If it is free after all, the transaction that joins the
+		// queue acquires it.
 		return result{outcome: blocked}
 	}
 	res := l.acquire(limit, r, want.Value, true)
-	res.obstacle.Taken = true // by a holder, or by a waiter that is about to become one
+	res.obstacle.Taken = true // someone holds the lock, or a waiter is about to get it
 	return res
 }
 
-// newEntry asks for a lease in this lock's own group, because the holder's handoff puts the key
-// under that lease.
+// newEntry asks for a lease that is grouped by this lock's name, because in a handoff another
+// client puts the lock's key under that lease; see [etcd.Client.LeaseFor].
 func (l oneLock) newEntry(limit etcd.Limit, want holds.Want) (*etcd.Lease, string, error) {
 	lease, err := l.etcd.LeaseFor(limit, l.name, false)
 	return lease, want.Value, err

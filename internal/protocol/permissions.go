@@ -6,9 +6,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// jobPermissions remembers what etcd has denied for each job, so that a user with permission for
-// only NAME and NAME/.once doesn't send failing requests at every tick. It stores nothing for a job
-// whose whole record is permitted.
+// jobPermissions remembers which of each job's keys etcd has denied access to. An etcd user may
+// have permission for only NAME and NAME/.once, and the client would otherwise send failing
+// requests at every tick. Nothing is stored for a job whose whole record is accessible.
 type jobPermissions struct {
 	mu     sync.Mutex // guards denied
 	denied map[string]denial
@@ -36,7 +36,8 @@ func (p *jobPermissions) limitRecord(job string, n int) {
 	p.denied[job] = denial{keys.RecordKeys - n, p.denied[job].queue}
 }
 
-// denyQueue notes that a lock's queue is denied, if the lock is a job with a limited record.
+// denyQueue notes that etcd has denied access to a lock's queue. It does nothing unless the lock
+// belongs to a job for which limitRecord has been called.
 func (p *jobPermissions) denyQueue(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -21,10 +21,15 @@ const (
 	maxRetry = 5 * time.Second
 )
 
-// A Retrier decides whether a long-running call, such as Lead, continues after an error. Errors
-// that can clear without a restart never stop the call: transient errors, a lost lock, a full etcd,
-// and a password that is being rotated. Any other rejection stops it immediately if etcd has yet to
-// accept any of its requests, and after that only once the rejections have lasted for maxRejected.
+// A Retrier decides whether a long-running call, such as Lead, continues after an error.
+//
+//   - Errors that can clear without a restart never stop the call. These are transient errors, a
+//     lost lock, a full etcd, and a password that is being rotated. Once etcd has accepted one of
+//     the call's requests, they also include [etcd.ErrTwoClusters].
+//   - Closing the client or its etcd connection stops the call immediately.
+//   - Any other error is a rejection. If etcd has yet to accept any of the call's requests, a
+//     rejection stops the call immediately. Otherwise the call stops only once the rejections have
+//     lasted for maxRejected.
 type Retrier struct {
 	client *Client
 	key    string    // the lock's key, for logging
@@ -61,7 +66,7 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	return min(max(rejected, etcd.MaxBackoff), maxRetry), rejected < maxRejected
 }
 
-// repeat calls attempt until ctx is done or the Retrier gives up.
+// repeat calls the attempt function, with backoff, until ctx is done or the Retrier gives up.
 func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 	for {
 		err := attempt()

@@ -14,20 +14,24 @@ import (
 // sweepInterval is the time between two sweeps of a lease.
 const sweepInterval = time.Minute
 
-// A sweeper removes the keys that a restore has brought back under a live lease. If the restored
-// cluster has the same ID and a higher revision, nothing in its responses reveals the restore, and
-// the client would keep a lock alive that it released after the backup.
+// A sweeper removes the keys that a restore from backup has brought back under a live lease. If the
+// restored cluster has the same ID and a higher revision, nothing in its responses reveals the
+// restore. Without the sweeper, the client would then keep alive a lock that it had released after
+// the backup was taken.
 //
-// Programs may attach their own keys to the lease, and those must stay. A key belongs to the client
-// if the client has used its name recently, or if the key is older than the previous sweep but
-// wasn't there then.
+// Programs may attach their own keys to the lease, and those keys must stay. The sweeper treats a
+// key as the client's in two cases:
+//
+//   - The client has used the key's name recently.
+//   - The key was written before the previous sweep, but that sweep didn't find it. Only a restore
+//     can explain that.
 type sweeper struct {
 	client *Client
 	lease  *etcd.Lease
 
 	// The result of the previous sweep:
-	revision int64           // etcd had committed this revision before it listed the keys
-	foreign  map[string]bool // the program's own keys
+	revision int64           // a revision that etcd had committed before the keys were listed
+	foreign  map[string]bool // keys that were not recognized as the client's
 }
 
 // run sweeps until the lease is lost. A client that has never released anything sends no requests.

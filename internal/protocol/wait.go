@@ -11,8 +11,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// LockWait blocks until it acquires a lock. It also returns what was in the way, which is a past
-// obstacle if the call succeeds.
+// LockWait blocks until it acquires a lock. It also returns the obstacle that it waited for, if
+// any. If the call succeeds, that obstacle is a past one; see [holds.Obstacle].
 func (c *Client) LockWait(outer context.Context, name, value string, quit <-chan bool) (*holds.Hold, holds.Obstacle, error) {
 	h, obstacle, err := c.await(c.etcd.Patiently(outer), name, c.names.Join(name, holds.Want{Value: value}, quit))
 	return h, c.withHolder(outer, obstacle, func(limit etcd.Limit) string {
@@ -21,12 +21,17 @@ func (c *Client) LockWait(outer context.Context, name, value string, quit <-chan
 	}), err
 }
 
-// holderTimeout limits the read with which a wait that has timed out finds out who holds the lock.
+// holderTimeout limits the extra read that finds out who holds the lock after a wait has timed out.
 const holderTimeout = 250 * time.Millisecond
 
-// withHolder updates the holder of an obstacle that the client wasn't watching, using the result of
-// read unless that is empty. A timeout is worth one more round trip, because its error is shown to
-// someone who wants to know the holder. A caller that has canceled the wait wants it to end now.
+// withHolder refreshes o.Holder if it may be stale because the client wasn't watching the holder's
+// key. It calls the read function for the current holder, and keeps the old value if that returns
+// "".
+//
+// After a timeout, the extra round trip is worthwhile, because the error is shown to someone who
+// wants to know who holds the lock. withHolder skips the read if the caller canceled the wait,
+// because that caller wants to return now. It also skips the read if o.Err shows that etcd is
+// failing.
 func (c *Client) withHolder(outer context.Context, o holds.Obstacle, read func(etcd.Limit) string) holds.Obstacle {
 	if o.Taken && o.Behind && o.Err == nil && outer.Err() != context.Canceled {
 		ctx, cancel := context.WithTimeout(c.open, holderTimeout) // not extended by a process pause
@@ -36,9 +41,13 @@ func (c *Client) withHolder(outer context.Context, o holds.Obstacle, read func(e
 	return o
 }
 
-// blame makes a past obstacle the reason for a failed wait if the caller gave up before its next
-// request could complete. The caller has then spent its time waiting for other holders, unless etcd
-// has been unresponsive since the obstacle was cleared.
+// blame decides whether a failed wait should be reported as blocked by another holder, although
+// that holder has just released the lock. If so, it turns the past obstacle o back into a current
+// one.
+//
+// It does so if the caller gave up before the client's next request could complete, because the
+// caller spent its time waiting for other holders. The exception is when etcd has been unresponsive
+// since the obstacle was cleared.
 func (c *Client) blame(outer context.Context, o holds.Obstacle) holds.Obstacle {
 	if o.Exists() && !o.Taken && outer.Err() != nil && !c.Unresponsive(o.Cleared) {
 		o.Taken, o.Cleared = true, time.Time{}
@@ -46,11 +55,12 @@ func (c *Client) blame(outer context.Context, o holds.Obstacle) holds.Obstacle {
 	return o
 }
 
-// maxSilence is the longest gap between responses from a healthy etcd while the client is in a
-// queue, during which it reads a key every 2.5 s.
+// maxSilence is the longest expected gap between responses from a healthy etcd while the client is
+// in a queue. A queued client reads a key every 2.5 s.
 const maxSilence = 3 * time.Second
 
-// await blocks until the waiter w gets the lock or an error, or reaches its limit.
+// await blocks until the waiter w receives the lock or an error. It gives up if the client closes,
+// if limit's context is done, or if limit's deadline passes and can't be extended.
 func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.Hold, holds.Obstacle, error) {
 	timer := time.NewTimer(time.Until(limit.Deadline))
 	defer timer.Stop()
@@ -65,7 +75,9 @@ func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.H
 			err = context.Cause(c.open)
 		case <-timer.C:
 			more := limit.Patience
-			if state := c.names.Status(name).State; state != holds.Queued && state != holds.Held { // in those two states, a wait survives an outage
+			// While the client is queued or holds the lock, the wait survives an etcd outage. In
+			// any other state, it continues only if the etcd client grants an extension.
+			if state := c.names.Status(name).State; state != holds.Queued && state != holds.Held {
 				more = c.etcd.Extension(limit)
 			}
 			if timer.Reset(more); more <= 0 {
