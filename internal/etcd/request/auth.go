@@ -25,15 +25,15 @@ import (
 // these states:
 //
 //   - requested: a single login is in flight
-//   - known: shared caches it, and returns it to clientv3
+//   - known: authTokens.shared caches it, and returns it to clientv3
 //   - used: clientv3 attaches it to requests
-//   - rejected: shared forgets it, so clientv3's next login reaches etcd
+//   - rejected: authTokens.shared forgets it, so clientv3's next login reaches etcd
 //
 // For an etcd client without ShareAuthToken, see [streamLogins].
 type authTokens struct {
 	conn *Conn
 
-	intercepted atomic.Bool // ShareAuthToken has seen a request, so the etcd client has it
+	intercepted atomic.Bool // ShareAuthToken has seen a request, so it is installed
 	shared      sharedLogin[*pb.AuthenticateResponse]
 
 	// used is the auth token that clientv3 holds, or nil if it may hold none. clientv3 3.5 discards
@@ -79,18 +79,19 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 	}
 	err = t.handleError(used, err)
 	if AuthTokenRejected(rpctypes.Error(err)) && used != nil && used == t.shared.known() {
-		// The auth token is still cached, so clientv3 will retry with the same one. Each sleep
-		// doubles its age, which leaves room for only a few retries before the grace period is over
-		// and it is replaced.
+		// The auth token is still cached, so clientv3 will retry with the same one. Sleeping for as
+		// long as the auth token has existed doubles its age. That leaves room for only a few
+		// retries before authTokenGrace is over and the auth token is replaced.
 		age := time.Since(used.receivedAt)
 		syncutil.Sleep(ctx, min(age, authTokenGrace-age))
 	}
 	return err
 }
 
-// share serves one of clientv3's logins from the shared login. If etcd rejects the login itself
-// because it carries the old auth token, as version 3.4.13 does, share reports success with an
-// empty auth token. That makes clientv3 drop the old one and log in again later.
+// share serves one of clientv3's logins from the shared login.
+//
+// etcd 3.4.13 rejects a login that carries the old auth token. In that case, share reports success
+// with an empty auth token, which makes clientv3 drop the old one and log in again later.
 func (t *authTokens) share(ctx context.Context, out *pb.AuthenticateResponse, request func(context.Context) (*pb.AuthenticateResponse, error)) error {
 	login, err := t.shared.get(ctx, request)
 	if err != nil {
@@ -131,9 +132,11 @@ func (t *authTokens) handleError(used *authToken, err error) error {
 // member.
 const authTokenGrace = time.Second
 
-// rejected discards an auth token that a member has rejected, unless it is within [authTokenGrace].
-// It also keeps the auth token while the endpoints belong to two clusters: one of them rejects
-// every auth token, so logging in again would not help.
+// rejected discards an auth token that a member has rejected. It keeps the auth token in two cases:
+//
+//   - The auth token is younger than [authTokenGrace].
+//   - The endpoints belong to two clusters. One of them rejects every auth token, so logging in
+//     again would not help.
 func (t *authTokens) rejected(used *authToken) {
 	if used != nil && time.Since(used.receivedAt) >= authTokenGrace && t.conn.cluster.err() == nil {
 		t.shared.forget(used)
@@ -142,11 +145,13 @@ func (t *authTokens) rejected(used *authToken) {
 
 // loggingIn reports whether requests may be waiting for a login.
 func (t *authTokens) loggingIn() bool {
-	// The first request may have found a login needed before ShareAuthToken revealed itself.
+	// Until ShareAuthToken has seen a request, the Conn assumes that it isn't installed. The first
+	// request may therefore have recorded in perStream that a login is needed. That record counts
+	// only if the assumption still holds.
 	return t.shared.inFlight() || t.conn.LogsInPerStream() && t.perStream.isNeeded()
 }
 
-// loggedInSince reports whether the client has obtained an auth token since start.
+// loggedInSince reports whether the client obtained an auth token after the given time.
 func (t *authTokens) loggedInSince(start time.Time) bool {
 	login := t.shared.known()
 	return login != nil && login.receivedAt.After(start) || t.perStream.loggedInSince(start)
@@ -170,8 +175,8 @@ func (t *authTokens) mark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, authTokensKey{}, t)
 }
 
-// unmark returns a context that makes [ShareAuthToken] ignore a request. [IsMarked] reports true
-// for it.
+// unmark returns a context that makes [ShareAuthToken] ignore a request. [IsMarked] still reports
+// true for that context.
 func unmark(ctx context.Context) context.Context {
 	return context.WithValue(ctx, authTokensKey{}, (*authTokens)(nil))
 }

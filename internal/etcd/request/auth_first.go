@@ -13,9 +13,9 @@ import (
 // An Invoker sends a unary gRPC request on an etcd client's own connection.
 type Invoker func(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error
 
-// LogIn sends the login in clientv3.New, which precedes any Conn, and retries and resends it like a
-// Conn would. The etcd client can't open other connections yet, so a resend takes the round-robin
-// route too. ctx must have a deadline.
+// LogIn sends the login that clientv3.New makes before any Conn exists. It retries and resends that
+// login as a Conn would. The etcd client can't open other connections yet, so a resend takes the
+// round-robin route too. ctx must have a deadline.
 func LogIn(ctx context.Context, members int, invoke Invoker, req *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	c := NewConn(clientv3.NewCtxClient(context.Background()))
 	defer c.Close()

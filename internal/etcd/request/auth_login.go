@@ -13,8 +13,11 @@ import (
 )
 
 // A sharedLogin deduplicates a request that costs etcd a login, which takes about 80 ms of CPU
-// time. etcd spends that time even if the client cancels the request, so only one is in flight at a
-// time, it continues when its callers give up, and its result is cached for later callers.
+// time. etcd spends that time even if the client cancels the request. Therefore:
+//
+//   - Only one request is in flight at a time.
+//   - The request continues when its callers give up.
+//   - Its result is cached for later callers.
 type sharedLogin[T any] struct {
 	conn *Conn
 	kind loginKind
@@ -34,7 +37,8 @@ type loginResult[T any] struct {
 }
 
 const (
-	// loginRound is how long the client waits before it abandons all attempts and starts over.
+	// loginRound is how long the client waits for a login before it abandons all attempts and
+	// starts over.
 	loginRound = 5 * time.Minute
 
 	// minLoginBackoff and maxLoginBackoff bound the delay after a failed login. A wrong password
@@ -43,9 +47,9 @@ const (
 	maxLoginBackoff = 8 * time.Second
 )
 
-// get returns the cached result, waiting for the request in flight if there is one. It starts a new
-// request with send if nothing is cached, or if the cached result is an error whose backoff has
-// elapsed.
+// get returns the cached result. If a request is in flight, get waits for its result. get calls
+// send to start a new request if nothing is cached, or if the cached result is an error whose
+// backoff has elapsed.
 func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T, error)) (*loginResult[T], error) {
 	life := l.conn.life
 	l.mu.Lock()
@@ -71,7 +75,8 @@ func (l *sharedLogin[T]) get(ctx context.Context, send func(context.Context) (T,
 	}
 }
 
-// run sends the request until it gets a result or ctx is done, and publishes the outcome in last.
+// run sends the request until it gets a result or ctx is done. It stores the outcome in the given
+// loginResult, and wakes the callers that are waiting for it.
 func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send func(context.Context) (T, error)) {
 	l.conn.beginLogin()
 	r := Result[T]{Err: ErrNoAnswer}
@@ -90,8 +95,8 @@ func (l *sharedLogin[T]) run(ctx context.Context, last *loginResult[T], send fun
 	close(last.done)
 }
 
-// known returns the cached result, or nil if there is none, it is still in flight, or it is an
-// error.
+// known returns the cached result of a successful request. It returns nil if nothing is cached, or
+// if the most recent request is still in flight or has failed.
 func (l *sharedLogin[T]) known() *loginResult[T] {
 	l.mu.Lock()
 	defer l.mu.Unlock()

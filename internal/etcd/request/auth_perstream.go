@@ -25,14 +25,15 @@ type streamLogins struct {
 	needed chan struct{} // closed by the next login; nil unless the auth token was rejected
 }
 
-// LogsInPerStream reports whether each stream costs a login, which is the case if the etcd client
-// has a password but [ShareAuthToken] hasn't seen any of its requests.
+// LogsInPerStream reports whether each stream costs a login. That is the case if the etcd client
+// has a password and [ShareAuthToken] isn't installed. The interceptor counts as not installed
+// until it has seen a request.
 func (c *Conn) LogsInPerStream() bool {
 	return c.Etcd.Username != "" && !c.authTokens.intercepted.Load()
 }
 
-// call sends a unary request. Without [ShareAuthToken], it keeps clientv3 from logging in if etcd
-// rejects the auth token, and records that a login is needed instead.
+// call sends a unary request. For an etcd client without [ShareAuthToken], it also handles a
+// rejected auth token: it keeps clientv3 from logging in, and only records that a login is needed.
 func call[Request, Response any](ctx context.Context, c *Conn, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
 	r Request, opts ...grpc.CallOption) (Response, error) {
 	if !c.LogsInPerStream() {
@@ -63,9 +64,9 @@ func withoutLogin[Request, Response any](ctx context.Context, send func(context.
 	return resp, err
 }
 
-// rejected records that a login is needed, because etcd rejected the auth token of a request sent
-// at the given time. It ignores requests sent before the last login or within [authTokenGrace] of
-// it.
+// rejected records that a login is needed, because etcd rejected the auth token of a request. sent
+// is when that request was sent. rejected does nothing unless the request was sent at least
+// [authTokenGrace] after the last login.
 func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -79,8 +80,8 @@ func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 	}
 }
 
-// afterLogin wraps send for an etcd client without [ShareAuthToken]. Each attempt first waits for a
-// login if one is needed, and a rejected auth token becomes a transient error.
+// afterLogin wraps the send function for an etcd client without [ShareAuthToken]. Each attempt
+// first waits for a login if one is needed. A rejected auth token becomes a transient error.
 func afterLogin[T any](c *Conn, send func(context.Context) (T, error)) func(context.Context) (T, error) {
 	return func(ctx context.Context) (value T, err error) {
 		if err := c.authTokens.perStream.await(ctx, c); err != nil {
@@ -117,8 +118,8 @@ func (s *streamLogins) await(ctx context.Context, c *Conn) error {
 	return err
 }
 
-// streamOpened must be called after a stream is opened. Without [ShareAuthToken], clientv3 has just
-// logged in for it.
+// streamOpened must be called after a stream is opened. If the etcd client lacks [ShareAuthToken],
+// clientv3 has just logged in for that stream, and streamOpened records the login.
 func (t *authTokens) streamOpened() {
 	if t.conn.LogsInPerStream() {
 		t.perStream.loggedIn()
@@ -142,7 +143,7 @@ func (s *streamLogins) isNeeded() bool {
 	return s.needed != nil
 }
 
-// loggedInSince reports whether clientv3 has logged in since start.
+// loggedInSince reports whether clientv3 logged in after the given time.
 func (s *streamLogins) loggedInSince(start time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -50,16 +50,20 @@ func (t *authTokens) check() {
 	defer t.checking.Store(false)
 	ttl := cmp.Or(t.conn.TTL, maxCheckDelay)
 	syncutil.Sleep(t.conn.life, rand.N(min(ttl, maxCheckDelay)))
-	if !t.loggingIn() && t.isDead() { // requests that wait for a login say nothing about the auth token
+	// During a login, requests hang because they wait for it, which says nothing about the auth
+	// token.
+	if !t.loggingIn() && t.isDead() {
 		t.replace()
 		syncutil.Sleep(t.conn.life, ttl)
 	}
 }
 
-// isDead reports whether etcd responds to requests without the auth token, but not to those with
-// it. The request with the auth token is a read that a member serves locally, whereas the one
-// without is an [anonymousLogin], which needs a quorum read. An etcd that is merely overloaded is
-// therefore no faster at the second than at the first.
+// isDead reports whether etcd responds to requests without the auth token, but not to requests with
+// it.
+//
+// Overload alone can't produce that result, because the request without the auth token is the more
+// expensive one. It is an [anonymousLogin], which needs a quorum read, whereas the request with the
+// auth token is a read that a member serves locally.
 func (t *authTokens) isDead() bool {
 	withAuthToken := func(ctx context.Context) (any, error) { return t.conn.KV.Txn(ctx, &pb.TxnRequest{}) }
 	withoutAuthToken := func(ctx context.Context) (any, error) {

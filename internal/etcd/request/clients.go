@@ -25,10 +25,12 @@ type kvClient struct {
 
 var errStaleRead = errors.New("etcd member returned stale data")
 
-// Txn sends a transaction. If any attempt fails with an unknown outcome, Txn returns the first such
-// error even if a later attempt succeeds. clientv3's interceptor silently resends a transaction
-// that a proxy has canceled, although etcd may have applied it, and the caller would not expect the
-// second response to show the effect of the first attempt.
+// Txn sends a transaction.
+//
+// clientv3's interceptor silently resends a transaction that a proxy has canceled, although etcd
+// may have applied it. The second response could then show the effect of the first attempt, which
+// the caller would not expect. So if any attempt fails with an unknown outcome, Txn returns the
+// first such error, even if a later attempt succeeds.
 func (k kvClient) Txn(ctx context.Context, t *pb.TxnRequest, opts ...grpc.CallOption) (*pb.TxnResponse, error) {
 	var unknown error
 	rejected := false // the previous attempt's auth token was rejected, so clientv3 refreshed it
@@ -124,9 +126,9 @@ func (a authClient) UserList(ctx context.Context, r *pb.AuthUserListRequest, opt
 	return call(ctx, a.conn, on.auth.UserList, r, opts...)
 }
 
-// KeepAliveOnce sends a single keepalive, without retries. It uses a unary call, which on the wire
-// is a stream with one message in each direction, because clientv3 doesn't log in before a unary
-// call as it does before a stream.
+// KeepAliveOnce sends a single keepalive, without retries. It uses a unary call, because clientv3
+// logs in before a stream but not before a unary call. etcd can't tell the difference: on the wire,
+// a unary call is a stream with one message in each direction.
 func (c *Conn) KeepAliveOnce(ctx context.Context, r *pb.LeaseKeepAliveRequest) (*pb.LeaseKeepAliveResponse, error) {
 	if err := c.authTokens.perStream.await(ctx, c); err != nil {
 		return nil, err

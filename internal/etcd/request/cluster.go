@@ -8,14 +8,14 @@ import (
 
 // A clusterIdentity tracks which cluster the responses come from. All endpoints must belong to one
 // cluster, or two clients could each hold the same lock in a different cluster. Comparing the
-// cluster ID in every response is free, but it misses two cases, which [probes] cover.
+// cluster ID in every response is free, but it misses two cases; see the [probes] type.
 //
 // A conflict begins when a second cluster responds, and lasts until [Conn.Settle] accepts one of
 // the two. Meanwhile, the Conn is unusable.
 //
-// The methods that accept a new cluster reset the [history] before they release mu, so that no
-// response from that cluster can pass the ID check and then be compared with the old cluster's term
-// and revision.
+// The methods that accept a new cluster reset the [history] before they release mu. If they reset
+// it later, a response from the new cluster could pass the ID check and then be compared with the
+// old cluster's term and revision.
 type clusterIdentity struct {
 	mu        sync.Mutex // guards the fields below; acquired before history.mu
 	id        uint64     // cluster ID in the most recent response that had one
@@ -81,9 +81,9 @@ func (ci *clusterIdentity) err() error {
 }
 
 // Settle must be called about once a second while [Conn.Usable] returns [ErrTwoClusters]. It keeps
-// probing the endpoints, and once only one cluster has responded for a TTL, the client accepts that
-// cluster: an operator has replaced the other one with a backup, and all earlier leases have
-// expired.
+// probing the endpoints. Once only one cluster has responded for a whole TTL, the client accepts
+// that cluster. It assumes that an operator has replaced the other one with a backup, and by then
+// all earlier leases have expired.
 func (c *Conn) Settle() {
 	lost, permanent := c.cluster.settle(c.TTL, &c.history)
 	if permanent {
@@ -97,8 +97,9 @@ func (c *Conn) Settle() {
 	c.recheck()
 }
 
-// settle advances soleFor, and resolves the conflict once it exceeds ttl. In that case it returns
-// the error to pass to [Conn.OnDataLost]. It does nothing if the conflict is permanent.
+// settle updates how long only one cluster has been responding. Once that time exceeds ttl, settle
+// resolves the conflict and returns the error to pass to [Conn.OnDataLost]. It does nothing if the
+// conflict is permanent.
 func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, permanent bool) {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
@@ -107,7 +108,8 @@ func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, pe
 	}
 	now := time.Now()
 	if !ci.lastSeen.Before(ci.lastProbe) { // a member has responded since the last probes
-		ci.soleFor += min(now.Sub(ci.countedTo), 2*probeInterval) // a paused process probes nothing
+		// Cap the step, so that a process pause doesn't count: no probes were sent during it.
+		ci.soleFor += min(now.Sub(ci.countedTo), 2*probeInterval)
 	}
 	ci.countedTo = now
 	if ci.conflict != nil && ttl > 0 && ci.soleFor > ttl {
@@ -125,8 +127,8 @@ func (ci *clusterIdentity) restartCountdown() {
 	ci.soleFor, ci.countedTo = 0, time.Now()
 }
 
-// beginProbes records that a round of probes begins now, and returns true, unless the previous
-// round began less than minInterval ago.
+// beginProbes reports whether a round of probes may begin now, and records its start if so. It
+// returns false if the previous round began less than minInterval ago.
 func (ci *clusterIdentity) beginProbes(minInterval time.Duration) bool {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()

@@ -34,29 +34,30 @@ import (
 // polling and reveals the end of an election immediately.
 type comparison struct {
 	router  *router
-	hurry   time.Duration // caps each wait, if the overdue request has little time left
+	hurry   time.Duration // caps each wait, for a request that is near its deadline
 	answers chan answer
 	over    context.Context // canceled when no more answers are read
 
 	// Used only by the goroutine that calls run:
 	finding
 	knownTerm uint64   // the Raft term when the overdue request was sent
-	all, own  *round   // on the round-robin route and the current route, which may be the same
+	all, own  *round   // probes on the round-robin and the current route; may be one round
 	best      *Route   // the first new connection that responded
-	widened   int      // calls to widen that sent more probes
+	widened   int      // how often the widen method has sent more probes
 	responded []string // the endpoints of all new connections that responded
 }
 
-// A finding is what a comparison has learned about the cluster as a whole.
+// A finding is what a comparison has learned about the cluster as a whole. Its durations are
+// measured from the start of the comparison.
 type finding struct {
 	began, ended time.Time
-	first        time.Duration // from began until the first response
-	last         time.Duration // from began until the current route's last response; 0 if it is bad
+	first        time.Duration // time that the first response took to arrive
+	last         time.Duration // time until the current route had fully responded; 0 if it is bad
 	term         uint64        // the highest Raft term in a response; 0 if all probes were denied
 	election     time.Time     // when etcd rejected a probe because its leader had changed
 }
 
-// A round is the probes that one comparison sends on an existing route.
+// A round is the set of probes that one comparison sends on an existing route.
 type round struct {
 	route *Route
 	began time.Time
@@ -75,10 +76,15 @@ type answer struct {
 	election time.Time
 }
 
-// compare starts a comparison, unless one is running. If the last one was too recent and urgent is
-// false, it instead returns how long the caller must wait. age is how long the overdue request has
-// been in flight, or 0 if that says nothing about the cluster's usual latency. term is the
-// Raft term that was known when the request was sent, or 0 for the one that is known now.
+// compare starts a comparison, unless one is running. If the previous comparison was too recent,
+// compare starts none and returns how long the caller must wait.
+//
+//   - hurry caps each wait within the comparison.
+//   - age is how long the overdue request has been in flight. It is 0 if that time says nothing
+//     about the cluster's usual latency.
+//   - term is the Raft term that was known when the request was sent. 0 selects the term that is
+//     known now.
+//   - urgent starts the comparison even if the previous one was too recent.
 func (r *router) compare(hurry, age time.Duration, term uint64, urgent bool) (wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -101,8 +107,9 @@ func (r *router) compare(hurry, age time.Duration, term uint64, urgent bool) (wa
 	return 0
 }
 
-// run sends the probes, and returns once the current route has responded, a better one is known, or
-// the time is up. The result is how long the members were given after the first response.
+// run sends the probes. It returns once the current route has responded, a better route is known,
+// or the comparison times out. The result is how long the other members were given after the first
+// response.
 func (k *comparison) run() (tolerance time.Duration) {
 	r, c := k.router, k.router.conn
 	r.mu.Lock()
@@ -141,8 +148,9 @@ func (k *comparison) run() (tolerance time.Duration) {
 			k.last = max(time.Since(k.began), 1)
 		}
 		switch {
-		// Even after the verdict, a member that responds before any new connection does is no worse
-		// than the rest of the cluster.
+		// The current route is kept even if its last member responds after the tolerance has run
+		// out, provided that no new connection has responded first. That member is no worse than
+		// the rest of the cluster.
 		case ownDone && (allDone || judged):
 			k.judge()
 			return tolerance
@@ -157,11 +165,15 @@ func (k *comparison) elected() bool {
 	return !k.election.IsZero() || k.knownTerm > 0 && k.term > k.knownTerm
 }
 
-// tolerance returns how long the other members may take, given the latency of the first answer.
+// tolerance returns how long the other members may take, given the latency of the first response.
+// That is normally four times the latency, within minTolerance and maxTolerance. A request that is
+// near its deadline can make it shorter, and a cluster that has recently been slow can make it
+// longer, up to maxLeeway. After an election, it is always minTolerance.
 func (k *comparison) tolerance(first time.Duration) time.Duration {
 	if k.elected() {
-		// The answer may have been waiting for the election, so its latency means nothing. Nor is
-		// there time for patience: the requests that etcd has dropped are waiting for the verdict.
+		// The first response may have been waiting for the election, so its latency means nothing.
+		// There is no time to allow for a slow cluster either, because the requests that etcd has
+		// dropped can't be resent until the comparison has a result.
 		return minTolerance
 	}
 	// A follower needs three network round trips where the etcd leader needs one.
@@ -192,12 +204,14 @@ func (k *comparison) judge() (bad bool) {
 		switch earlier := round.route.outrun; {
 		case round.silent == 0:
 			round.route.outrun = nil
-		case earlier == nil || earlier.silent == 0: // otherwise the earlier round shows a longer silence
+		// If an earlier round still has a silent probe, keep that round, which shows a longer
+		// silence.
+		case earlier == nil || earlier.silent == 0:
 			round.route.outrun = round
 		}
 	}
-	// With a better route at hand, leave the news to conclude, which pins that route first. An
-	// earlier resend would take the bad one again.
+	// If a better route is known, don't wake the watchdogs yet: their resends would take the bad
+	// route again. The conclude method wakes them after it has pinned the better route.
 	if k.best == nil {
 		r.judging = true
 		r.notify()
@@ -205,19 +219,26 @@ func (k *comparison) judge() (bad bool) {
 	return k.own.silent > 0
 }
 
-// widen looks for any response while all probes are silent, and reports whether new connections
-// have been tried. With several endpoints, one set of them is enough, because gRPC keeps dialing.
-// Behind a single endpoint, each new connection may reach another member.
+// widen sends more probes while none has had a response, either over new connections or on the
+// round-robin route. dialed reports whether the comparison has already tried new connections, and
+// widen returns its new value.
+//
+// With several endpoints, one set of new connections is enough, because gRPC keeps dialing. With a
+// single endpoint, widen dials every time, because each new connection may reach another member
+// behind a load balancer.
 func (k *comparison) widen(dialed bool) bool {
 	c := k.router.conn
 	c.redial()
-	if c.Members() == 1 || !dialed && c.hasResponded() { // a new client's connections are new already
+	// With several endpoints, a client that has never had a response doesn't dial, because its
+	// connections are still new.
+	if c.Members() == 1 || !dialed && c.hasResponded() {
 		k.dialAll()
 		return true
 	}
-	// The earlier probes may have been lost, or may carry an auth token that etcd ignores. If other
-	// clients share the connection, they may also have all reached the same bad member, so a client
-	// that doesn't dial eventually sends another full set.
+	// Send one more probe, because the earlier ones may have been lost, or may carry an auth token
+	// that etcd ignores. If other clients share the connection, the earlier probes may also have
+	// all reached the same bad member. A comparison that hasn't dialed therefore sends a full set
+	// the second time it gets here.
 	n := 1
 	if k.widened++; !dialed && k.widened == 2 {
 		n = c.Members()
@@ -252,8 +273,8 @@ func (k *comparison) conclude(age time.Duration) (pinned bool) {
 	return pinned
 }
 
-// logPin logs the new route. To name the bad member, it first lets the others respond on their new
-// connections.
+// logPin logs the new route. To be able to name the bad member, it first gives the other members
+// time to respond on their new connections.
 func (k *comparison) logPin(tolerance time.Duration) {
 	c := k.router.conn
 	silent := func() []string {
@@ -275,8 +296,8 @@ func (k *comparison) logPin(tolerance time.Duration) {
 	c.Log.Info("locker: sending requests to one etcd member", "member", k.best.member, "cause", cause)
 }
 
-// ask sends n probes on an existing route. If the route is pinned, n must be 1, and ask takes over
-// the caller's reference to it.
+// ask sends n probes on an existing route. If the route is pinned, n must be 1, and the caller must
+// have acquired the route, which ask releases when the probe is done.
 func (k *comparison) ask(on *Route, n int) *round {
 	r := k.router
 	round := &round{route: on, began: time.Now(), silent: n}
@@ -342,9 +363,9 @@ func (k *comparison) deliver(a answer) {
 	}
 }
 
-// probe reads a key, and reports whether a member responded, and which. It retries transient errors
-// until the comparison is over. A denial counts as a response, because etcd checks permissions and
-// auth tokens only after it has confirmed quorum and caught up.
+// probe reads a key. It reports whether a member responded, and returns that member's address. It
+// retries transient errors until the comparison is over. A denial counts as a response, because
+// etcd checks permissions and auth tokens only after it has confirmed quorum and caught up.
 func (k *comparison) probe(on *Route) (a answer, address string, ok bool) {
 	c := k.router.conn
 	if on.kv == nil {
@@ -388,7 +409,7 @@ func (k *comparison) probe(on *Route) (a answer, address string, ok bool) {
 	}
 }
 
-// startProbe counts a probe as in flight until done is called.
+// startProbe counts a probe as in flight until the returned function is called.
 func (r *router) startProbe() (done func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -403,16 +424,17 @@ func (r *router) startProbe() (done func()) {
 	}
 }
 
-// Drain lets the probes that are in flight finish, unless they already take longer than a healthy
-// member would, or ctx is done. [Conn.Close] would cancel them, which etcd before 3.7 counts as
-// failed RPCs.
+// Drain waits for the probes that are in flight. It should precede [Conn.Close], which cancels
+// them, because etcd before 3.7 counts a canceled probe as a failed RPC. Drain gives up when ctx is
+// done, or when the probes have taken longer than a healthy member would need.
 func (c *Conn) Drain(ctx context.Context) {
 	r := &c.router
 	r.mu.Lock()
 	sent := r.lastProbe
 	r.mu.Unlock()
 	farthest, _ := c.distance()
-	// A probe on a new connection needs up to three round trips more than it did at the start.
+	// The distance was measured at startup. A probe on a new connection needs up to three more
+	// round trips than that measurement did.
 	ctx, cancel := context.WithDeadline(ctx, sent.Add(max(minTolerance, c.patience(), c.Delay())+3*farthest))
 	defer cancel()
 	r.await(ctx.Done(), func() bool { return r.probing == 0 })

@@ -10,6 +10,30 @@
 // etcd may therefore receive a request more than once, and every caller must recognize the effect
 // of its own earlier attempts. [Result] reports when there may be such an effect.
 //
+// # Timing
+//
+// On a fast network, a request is overdue after 25 ms. A member is silent, and therefore bad, if it
+// hasn't responded to its probe 100 ms after the first member did. Both times grow with the
+// latency. They shrink for a request with a short deadline, but no request is overdue before 25 ms.
+// After an election, a member always gets just 100 ms, because the requests that etcd has dropped
+// are waiting to be resent.
+//
+// The client measures how far away the members are when it gets its first lease; see [Conn.Verify].
+// It doesn't resend a request that may simply be on its way to a distant member.
+//
+// Probes use the etcd client's own round-robin connection, so a healthy or slow cluster gets no
+// extra connections. In a cluster so slow that every request is overdue, the client waits up to 3 s
+// between rounds of probes.
+//
+// While the route is pinned, the client probes all members every 5 to 60 s. It returns to the
+// round-robin route once all of them have responded three times in a row, or as soon as the pinned
+// member fails.
+//
+// An etcd client that has a password but lacks [ShareAuthToken] is a special case. It logs in for
+// every stream, always on the round-robin route. While such a login is slow, package lease sends
+// its keepalives as unary calls, which need no login. While a member is known to be bad, an overdue
+// login is resent as a pair, so that one of the two reaches another member.
+//
 // # Files
 //
 // Start with conn.go, where [Conn] combines the components below, and with clients.go, which wraps

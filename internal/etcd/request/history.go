@@ -110,8 +110,8 @@ func (c *Conn) Observe(h *pb.ResponseHeader) error {
 
 // ObserveQuorum is like [Conn.Observe], but for the response to a request that went through Raft.
 // sent is the request's [Moment]. etcd applies such a request after everything it has already
-// committed, so a revision lower than sent's proves a rollback, which is reported to
-// [Conn.OnDataLost].
+// committed. A response with a lower revision than the Moment therefore proves a rollback, which is
+// reported to [Conn.OnDataLost].
 //
 // A quorum's term decreases only if an operator restores the cluster, so a lower term replaces the
 // recorded one. The exception is when the recorded term has changed since the request was sent: the

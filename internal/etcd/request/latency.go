@@ -13,15 +13,15 @@ type responseTracker struct {
 	lastResponse time.Time     // zero until the first response
 	lastProbe    time.Time     // when a probe last got a response
 	lastLogin    time.Time     // when the most recent login began
-	lastErr      error         // most recent transient error since lastResponse
+	lastErr      error         // most recent transient error; nil if etcd has responded since
 
-	// spread is how long after the first member the last one responded to [Conn.Verify]. That member
-	// is either farther away, or was busy at the time. farthest is the part of spread that the
-	// latency of recent requests confirms.
+	// spread is how much later than the first member the last one responded to [Conn.Verify]. The
+	// last member is either farther away, or was just busy at the time. farthest starts at the same
+	// value, but decays unless the latency of recent requests confirms the distance.
 	spread, farthest time.Duration
-	measured         bool // both are valid
+	measured         bool // spread and farthest are valid
 
-	tolerated   time.Duration // see tolerate
+	tolerated   time.Duration // the patience before any decay; see [responseTracker.tolerate]
 	toleratedAt time.Time
 }
 
@@ -60,14 +60,16 @@ func (r *responseTracker) Failed(err error) {
 	r.lastErr = err
 }
 
-// learn updates the latency estimates with a response time. delay is what [Conn.Delay] returned
-// when the request was sent, and the moving average counts the response as at most four times that.
-// Without this cap, requests that waited out an election would inflate the average for a long time.
+// learn updates the latency estimates with one response time. delay is what [Conn.Delay] returned
+// when the request was sent. For the moving average, the response time is capped at four times that
+// value. Without this cap, requests that waited out an election would inflate the average for a
+// long time.
 func (r *responseTracker) learn(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	weight := time.Duration(4)
-	// With only a quarter of the first sample, Delay would be no longer than that sample.
+	// Give the first sample more weight. Delay is four times the average, so with the usual weight
+	// of a quarter, Delay would be no longer than that sample.
 	if r.latency == 0 {
 		weight = 2
 	}
@@ -94,7 +96,7 @@ func (r *responseTracker) LastErr() error {
 }
 
 // Unresponsive reports whether etcd has sent no response for much longer than its usual latency.
-// since is when the caller began to wait; earlier time doesn't count.
+// The argument is when the caller began to wait; silence before that time doesn't count.
 func (r *responseTracker) Unresponsive(since time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -102,7 +104,7 @@ func (r *responseTracker) Unresponsive(since time.Time) bool {
 	silence := min(time.Since(since), time.Since(r.lastResponse), time.Since(r.lastProbe)-minTolerance)
 	// Even a healthy cluster takes a while to check a password.
 	silence = min(silence, time.Since(r.lastLogin)-loginTime)
-	// The moving average starts out too low, so fastest serves as a floor.
+	// The moving average starts out too low, so the lowest recent latency serves as a floor.
 	return silence > max(minOverdue, 4*max(r.latency, r.fastest))
 }
 
@@ -120,9 +122,15 @@ func (r *responseTracker) hasResponded() bool {
 	return !r.lastResponse.IsZero()
 }
 
-// overdue returns how long a request may take before it starts a [comparison], given the time until
-// its deadline. It ignores the moving average, which one slow member would inflate until the
-// requests that reach that member were no longer overdue.
+// overdue returns how long a request may take before it starts a [comparison]. left is the time
+// until the request's deadline.
+//
+// The result is normally four times the network round trip. It is longer if a member is far away or
+// the cluster has recently been slow. It is capped at a quarter of the time until the deadline, but
+// is never less than minOverdue or two round trips.
+//
+// overdue ignores the moving average. One slow member would inflate the average until the requests
+// that reach that member were no longer overdue.
 func (r *responseTracker) overdue(left time.Duration) time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -134,10 +142,12 @@ func (r *responseTracker) overdue(left time.Duration) time.Duration {
 	return max(minOverdue, 2*r.fastest, min(max(usual, r.decayed()), left/4))
 }
 
-// tolerate records that a request or a probe took this long although no member was at fault. For a
-// while, the client then has the patience to wait twice as long before it suspects a member, so a
-// slow cluster gets few probes. The patience grows only in steps, so that a single stall, such as a
-// network outage, has little effect.
+// tolerate records how long a request or a probe took although no member was at fault. For a while,
+// the client then waits twice that long before it suspects a member, so a slow cluster gets few
+// probes.
+//
+// That waiting time is called the patience. It halves every patienceHalfLife. Each call can raise
+// it only by a limited factor, so that a single stall, such as a network outage, has little effect.
 func (r *responseTracker) tolerate(took time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -147,22 +157,25 @@ func (r *responseTracker) tolerate(took time.Duration) {
 	}
 }
 
-// patience returns what is left of the delay that [responseTracker.tolerate] has recorded.
+// patience returns the current patience, after decay; see [responseTracker.tolerate].
 func (r *responseTracker) patience() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.decayed()
 }
 
-// leeway returns how long to wait at each step of a [comparison], given how long a probe has just
-// taken. It exceeds the patience only in a cluster that has been very slow for a while. There,
-// every request is overdue, and probes and new connections would add to the overload.
+// leeway returns how long to wait at each step of a [comparison], and between two comparisons. The
+// argument is how long a probe has just taken. The result is twice that time, but at least the
+// patience and at most three times the patience.
+//
+// The result can therefore reach maxLeeway only in a cluster that has been very slow for a while.
+// There, every request is overdue, and probes and new connections would add to the overload.
 func (r *responseTracker) leeway(probe time.Duration) time.Duration {
 	patience := r.patience()
 	return max(patience, min(2*probe, maxLeeway/maxPatience*patience))
 }
 
-// decayed is patience for a caller that holds mu.
+// decayed is like [responseTracker.patience], but the caller must hold mu.
 func (r *responseTracker) decayed() time.Duration {
 	if r.tolerated == 0 {
 		return 0

@@ -10,9 +10,10 @@ type Limit struct {
 	Ctx      context.Context
 	Deadline time.Time
 
-	// Patience is for a caller that will wait until Ctx is done, as long as etcd keeps responding.
-	// While its request is queued behind others, the deadline is extended to Patience after etcd's
-	// most recent response. Once the request is sent, it has Patience to complete.
+	// Patience is an optional timeout for a caller that is willing to wait until Ctx is done, as
+	// long as etcd keeps responding. While the request is queued behind others, this timeout is
+	// counted from etcd's most recent response, and extends the deadline. When the request leaves
+	// the queue, the timeout starts over.
 	Patience time.Duration
 
 	login loginKind
@@ -33,7 +34,7 @@ func (l Limit) Context() (context.Context, context.CancelFunc) {
 	return context.WithDeadlineCause(l.Ctx, l.Deadline, ErrNoAnswer)
 }
 
-// Wait blocks until a or b is closed. It returns an error if the limit is reached first.
+// Wait blocks until either channel is closed. It returns an error if the limit is reached first.
 func (l Limit) Wait(a, b <-chan struct{}) error {
 	ctx, cancel := l.Context()
 	defer cancel()
@@ -47,8 +48,10 @@ func (l Limit) Wait(a, b <-chan struct{}) error {
 }
 
 // Extension returns how much longer a caller may wait now that Deadline has passed. The result is
-// positive if etcd has responded to any of c's requests within Patience, or if the process has just
-// resumed from a pause that began before Deadline.
+// positive in two cases:
+//
+//   - etcd last responded to one of c's requests less than l.Patience ago.
+//   - The process has just resumed from a pause that began before the deadline.
 func (l Limit) Extension(c *Conn) time.Duration {
 	return max(l.Patience-c.SinceResponse(), c.pauses.extension(l.Deadline))
 }

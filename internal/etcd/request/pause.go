@@ -20,7 +20,7 @@ const (
 // appear to have passed although etcd had no chance to respond.
 type pauseDetector struct {
 	mu    sync.Mutex  // guards the fields below
-	timer *time.Timer // calls last; nil after stop
+	timer *time.Timer // periodically calls [pauseDetector.last]; nil once stopped
 
 	// seen is when the process was last seen running. It has no monotonic reading, because Go's
 	// monotonic clock stops while the machine is suspended.
@@ -43,8 +43,8 @@ func (d *pauseDetector) stop() {
 	d.timer = nil
 }
 
-// last notes that the process is running, and returns the most recent pause, which this very call
-// may have detected.
+// last records that the process is running now, and returns when the most recent pause began and
+// ended. That may be a pause that this call has just detected.
 func (d *pauseDetector) last() (began, ended time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

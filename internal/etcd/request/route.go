@@ -23,7 +23,7 @@ type Route struct {
 	watch  pb.WatchClient
 	auth   pb.AuthClient
 
-	unused chan struct{} // closed when users drops to 0, so that the connection can be closed
+	unused chan struct{} // closed when nothing uses the route, so its connection can be closed
 
 	// Guarded by router.mu:
 	users  int    // requests and streams on a pinned route, plus one while it is current
@@ -51,11 +51,11 @@ type router struct {
 
 	comparing      bool
 	judging        bool      // the running comparison has updated Route.outrun
-	nextComparison time.Time // the earliest start of the next one
-	found          finding   // by the most recent comparison in which a member responded
+	nextComparison time.Time // the earliest start of the next comparison
+	found          finding   // from the most recent comparison in which a member responded
 
 	probing   int       // probes in flight
-	lastProbe time.Time // when the most recent one was sent
+	lastProbe time.Time // when the most recent probe was sent
 }
 
 // use sets the round-robin route. It must be called before the first request.
@@ -105,14 +105,14 @@ func (r *router) switchTo(to *Route) {
 	r.notify()
 }
 
-// pin makes a connection to one member the current route, until [router.recheck] or an error gives
-// it up. The caller must hold mu.
+// pin makes a connection to one member the current route. The route stays pinned until a request on
+// it fails, or [router.recheck] finds it unnecessary. The caller must hold mu.
 func (r *router) pin(to *Route) {
 	r.switchTo(to)
 	r.conn.tasks.Go(func() { r.recheck(to) })
 }
 
-// unpin returns to the round-robin route, if from is still current.
+// unpin returns to the round-robin route, if the given pinned route is still current.
 func (r *router) unpin(from *Route, cause error) {
 	r.mu.Lock()
 	current := r.current.Load() == from
@@ -181,18 +181,20 @@ func (r *router) recheck(pinned *Route) {
 	}
 }
 
-// allRespond waits for a comparison, and reports whether it found the round-robin route sound.
+// allRespond waits for a comparison, and reports whether all members responded to it in time.
 func (r *router) allRespond() bool {
 	asked := time.Now()
 	r.compare(stallTime, 0, 0, false)
 	r.await(r.conn.life.Done(), func() bool { return !r.comparing })
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	// If compare declined to start, the previous comparison has only just ended.
+	// compare starts no comparison if the previous one has only just ended. The previous result
+	// then counts instead, and is at most maxLeeway old.
 	return r.roundRobin.outrun == nil && asked.Sub(r.found.ended) <= maxLeeway
 }
 
-// await blocks until done is closed or ready returns true. It calls ready with mu held.
+// await blocks until the done channel is closed or the ready function returns true. It calls that
+// function with mu held.
 func (r *router) await(done <-chan struct{}, ready func() bool) {
 	for {
 		r.mu.Lock()
@@ -209,8 +211,13 @@ func (r *router) await(done <-chan struct{}, ready func() bool) {
 	}
 }
 
-// superseded reports whether a stream, which was opened on the given route and reached the given
-// address, should move to the current route.
+// superseded reports whether a stream should move to the current route. The arguments are the route
+// that the stream was opened on, and the address of the member that it reached. A stream that isn't
+// on the current route should move in two cases:
+//
+//   - Its route is a pinned one that has been given up.
+//   - Its route is the round-robin route, which has a bad member, and the stream's member is not
+//     among those that responded in time.
 func (r *router) superseded(on *Route, address string) bool {
 	if on == r.current.Load() {
 		return false

@@ -26,8 +26,8 @@ type Stream[T any] struct {
 }
 
 // Superseded reports whether the caller should replace the stream, because its member is bad or its
-// connection is no longer needed. If that would cost a login, the stream is good enough until a
-// [Watchdog] finds otherwise.
+// connection is no longer needed. It always returns false if every stream costs a login. Such a
+// stream is kept until a [Watchdog] finds a reason to replace it.
 func (s *Stream[T]) Superseded() bool {
 	return !s.conn.LogsInPerStream() && s.conn.router.superseded(s.Route, s.address)
 }
@@ -45,8 +45,8 @@ func (o *Opener[T]) init(c *Conn, open func(context.Context, *Route) (T, error))
 	o.conn, o.kind, o.open = c, streamLogin, open
 }
 
-// Open opens a stream on the current route. ctx bounds only the opening: the stream stays open
-// until life is done or the caller calls Cancel.
+// Open opens a stream on the current route. ctx bounds only the opening. The stream then stays open
+// until the life context is done or the caller calls Cancel.
 func (o *Opener[T]) Open(ctx, life context.Context) (*Stream[T], error) {
 	began := time.Now()
 	for o.conn.LogsInPerStream() {
@@ -54,9 +54,9 @@ func (o *Opener[T]) Open(ctx, life context.Context) (*Stream[T], error) {
 		if err != nil {
 			return nil, err
 		}
-		// Skip a stream that was closed while it waited to be claimed. Return one that was opened
-		// during this call even if it is closed, because retrying here would log in repeatedly
-		// without the caller's backoff.
+		// Skip a stream that was closed while it waited to be claimed. The exception is a stream
+		// that was opened during this call, which is returned even if it is closed. Retrying here
+		// would log in repeatedly, without the caller's backoff.
 		if s := r.value; o.forget(r) && (s.Client.Context().Err() == nil || !r.receivedAt.Before(began)) {
 			cancel := s.Cancel
 			stop := context.AfterFunc(life, cancel)
@@ -102,8 +102,9 @@ func (o *Opener[T]) openNow(ctx, life context.Context) (*Stream[T], error) {
 	}
 	if err != nil {
 		cancel()
-		// After Error, only gRPC's own errors still have a status code. The others come from the
-		// login, which may have taken another route.
+		// Blame the route only for gRPC's own errors, which are the only ones that keep their
+		// status code when Error converts them. etcd's errors come from the login, which may have
+		// taken another route.
 		if status.Code(Error(err)) == codes.Unavailable {
 			c.router.failed(on, err)
 		}

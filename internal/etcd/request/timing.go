@@ -14,22 +14,25 @@ const redialInterval = 250 * time.Millisecond
 
 // These durations determine when a request is overdue, which starts a [comparison].
 const (
-	// minOverdue applies on a fast network.
+	// minOverdue is the shortest time after which a request is overdue. It applies on a fast
+	// network; see [responseTracker.overdue].
 	minOverdue = 25 * time.Millisecond
 
-	// loginTime is added for a login, which takes etcd about 80 ms of CPU time.
+	// loginTime is the extra time that a login gets before it is overdue. A login takes etcd about
+	// 80 ms of CPU time.
 	loginTime = 225 * time.Millisecond
 
-	// connectTime applies until the first response, because the request may be waiting for a
-	// connection to a member at an unknown distance.
+	// connectTime is when a request is overdue if etcd has never responded to this client. Such a
+	// request may be waiting for a connection to a member at an unknown distance.
 	connectTime = 500 * time.Millisecond
 
-	// maxPatience caps what the client learns from a slow cluster; see [responseTracker.tolerate].
-	// It is short enough to save a lease with the default TTL if a member of that cluster hangs.
+	// maxPatience caps the patience, which is how long the client waits before it suspects a member
+	// of a cluster that has recently been slow; see [responseTracker.tolerate]. The cap is short
+	// enough to save a lease with the default TTL if a member of that cluster hangs.
 	maxPatience = time.Second
 
-	// maxLeeway is what the patience can stretch to while probes take longer than half of it; see
-	// [responseTracker.leeway].
+	// maxLeeway is the longest wait at each step of a comparison in a very slow cluster, and the
+	// longest gap between two comparisons; see [responseTracker.leeway].
 	maxLeeway = 3 * maxPatience
 
 	// patienceHalfLife is how quickly the client forgets that the cluster was slow.
@@ -41,8 +44,10 @@ const (
 
 // These durations determine the outcome of a [comparison].
 const (
-	// minTolerance and maxTolerance bound how long after the first response the other members may
-	// take. The minimum is one period of a Linux CPU limit, during which a member may not run.
+	// minTolerance and maxTolerance are the usual bounds of the tolerance, which is how long the
+	// other members may take after the first one has responded. The minimum is one period of a
+	// Linux CPU limit, during which a member may not run. See [comparison.tolerance] for the
+	// exceptions.
 	minTolerance = 100 * time.Millisecond
 	maxTolerance = time.Second
 
@@ -51,7 +56,8 @@ const (
 	stallTime = time.Second
 
 	// strongEvidence is how long a member must be silent before the client resends a login, which
-	// is expensive, or resends anything without having found a better route.
+	// is expensive. It also applies to any other message if the client has found no better route. A
+	// short TTL reduces it; see [Watchdog.outrunAt].
 	strongEvidence = time.Second
 
 	// probeTimeout limits a comparison and each of its probes. It exceeds etcd's own request
@@ -59,13 +65,15 @@ const (
 	probeTimeout = 10 * time.Second
 )
 
-// While the route is pinned, the client compares the members every minRecheck. The interval doubles
-// up to maxRecheck as long as one of them is bad.
+// minRecheck and maxRecheck bound the interval between comparisons while the route is pinned. The
+// interval doubles after each comparison that finds a bad member, and returns to the minimum after
+// one that finds none.
 const (
 	minRecheck = 5 * time.Second
 	maxRecheck = time.Minute
 )
 
-// requireLeaderAfter is the longest that a first attempt waits on a member that has no etcd leader.
-// If it would be overdue only later, it asks such a member to reject it.
+// requireLeaderAfter limits how long a request's first attempt waits unnoticed on a member that has
+// no etcd leader. An attempt that is overdue sooner starts a comparison. Any other attempt is sent
+// with clientv3.WithRequireLeader, so that such a member rejects it.
 const requireLeaderAfter = 250 * time.Millisecond

@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// verifyWait is how long a new client waits for an unresponsive member's probe, unless its
-	// other requests are slow too.
+	// verifyWait is how long [Conn.Verify] waits for an unresponsive member. Verify waits longer if
+	// the client's other requests are slow too.
 	verifyWait = 500 * time.Millisecond
 
 	// probeInterval is the shortest time between two rounds of probes.
@@ -22,17 +22,17 @@ const (
 	// verifyTimeout is how long a member may take to respond to a probe.
 	verifyTimeout = time.Minute
 
-	// probeLoginInterval is the shortest time between two logins that only serve to identify a
-	// cluster which the client already rejects.
+	// probeLoginInterval is the shortest time between logins for probes while the endpoints are
+	// known to belong to two clusters; see [Conn.headerOfRejection].
 	probeLoginInterval = 30 * time.Second
 
 	// noLease makes a probe check only the cluster ID.
 	noLease = 0
 )
 
-// probes holds the state of the requests that ask each endpoint which cluster it belongs to. They
-// are needed because the cluster IDs in ordinary responses are not enough to detect a second
-// cluster:
+// probes holds the state of the requests that ask each endpoint which cluster it belongs to. These
+// probes are separate from those of a [comparison]. They are needed because the cluster IDs in
+// ordinary responses are not enough to detect a second cluster:
 //
 //   - Errors carry no ID, so a cluster that rejects the client's auth token would go unnoticed.
 //   - Clusters that were started with the same flags share an ID.
@@ -49,8 +49,8 @@ type probes struct {
 }
 
 // Predial starts to open the connections that the first call of [Conn.Verify] needs, so that they
-// are ready when the first lease is granted. The caller must call done after Verify, or once it
-// knows that the grant has failed.
+// are ready when the first lease is granted. The caller must call the returned function after
+// Verify, or once it knows that the grant has failed.
 func (c *Conn) Predial() (done func()) {
 	c.probes.mu.Lock()
 	defer c.probes.mu.Unlock()
@@ -71,10 +71,12 @@ func (c *Conn) Predial() (done func()) {
 
 // Verify must be called with each newly granted lease before it is used. The first call checks that
 // every endpoint knows the lease, and all calls block until that check is done. An unresponsive
-// member delays them only briefly, and its late response still counts. Verify returns the result of
-// [Conn.Usable], except that with a single endpoint it does nothing and returns nil.
+// member delays the calls only briefly, and its response is still checked if it arrives later.
+// Verify returns the result of [Conn.Usable]. With a single endpoint, it checks nothing and returns
+// nil.
 //
-// The check also measures how much farther away than the nearest member the others are.
+// The check also measures the members' distances, as the time between the first response and the
+// last.
 func (c *Conn) Verify(limit Limit, lease int64) error {
 	if len(c.Etcd.Endpoints()) < 2 {
 		c.measure(0)
@@ -145,8 +147,8 @@ func (c *Conn) dialEndpoints() *connections {
 }
 
 // probeEndpoints finds out which cluster each endpoint belongs to, and then closes the connections.
-// It calls responded after each member's first response. It only reads, and on a healthy cluster
-// none of its requests fails.
+// It calls the responded function after each member's first response. It only reads, and on a
+// healthy cluster none of its requests fails.
 func (c *Conn) probeEndpoints(all *connections, lease int64, responded func()) {
 	defer all.close()
 	ctx, cancel := context.WithTimeout(all.ctx, verifyTimeout)
@@ -170,7 +172,8 @@ func (c *Conn) probeEndpoints(all *connections, lease int64, responded func()) {
 // dial connects to one endpoint. It returns nil if that fails or ctx is done.
 //
 // With grpc.WithBlock, clientv3 keeps dialing a member that is down, and only closing the etcd
-// client is sure to stop it. Nothing waits for the goroutine, but each endpoint has at most one.
+// client is sure to stop it. The goroutine that dials can therefore outlive this call, and nothing
+// waits for it. Each endpoint has at most one such goroutine.
 func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
 	stored, _ := c.probes.dialing.LoadOrStore(endpoint, make(chan struct{}, 1))
 	busy := stored.(chan struct{})
@@ -201,8 +204,9 @@ func (c *Conn) dial(ctx context.Context, endpoint string) *grpc.ClientConn {
 	}
 }
 
-// probe checks one member. If the member knows the lease, probe sends it to witnesses, so that
-// probes that miss the lease can ask it whether the lease is still alive.
+// probe checks which cluster one member belongs to. If the member knows the lease, probe sends the
+// member's connection to the witnesses channel. A probe whose own member doesn't know the lease can
+// then ask that witness whether the lease is still alive.
 func (c *Conn) probe(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn, responded func()) {
 	header, missing, err := lookUp(ctx, member, lease)
 	if err == nil {
@@ -232,10 +236,13 @@ func lookUp(ctx context.Context, member *grpc.ClientConn, lease int64) (header *
 	return resp.GetHeader(), err == nil && resp.TTL < 0, err
 }
 
-// confirmMissing reports whether a member that has missed a lease belongs to another cluster. A
-// member of the same cluster can miss a lease that was granted a moment ago, so a linearizable read
-// first makes it catch up. The lease may also have expired or been revoked, so it must be seen
-// alive between two misses.
+// confirmMissing reports whether a member that didn't find the lease belongs to another cluster. It
+// rules out two other explanations:
+//
+//   - The member is lagging, and the lease was granted a moment ago. A linearizable read first
+//     makes the member catch up.
+//   - The lease has expired or was revoked. The member is asked twice, and a witness must find the
+//     lease alive in between.
 func confirmMissing(ctx context.Context, member *grpc.ClientConn, lease int64, witnesses chan *grpc.ClientConn) bool {
 	missing := func() bool {
 		_, missing, _ := lookUp(ctx, member, lease)
@@ -262,9 +269,9 @@ func isAlive(ctx context.Context, lease int64, witnesses chan *grpc.ClientConn) 
 // headerOfRejection returns a response header from a member that rejects the client's auth token,
 // or nil. It opens a watch, which is the only request that etcd rejects with a header.
 //
-// Without [ShareAuthToken], opening the watch costs a login. While such a client waits for one of
-// two clusters to disappear, it therefore skips the watch if it has logged in within
-// [probeLoginInterval], and assumes that both clusters are still there.
+// Without [ShareAuthToken], opening the watch costs a login. Such a client limits these logins
+// while it waits for one of two clusters to disappear. If it has logged in within
+// [probeLoginInterval], it skips the watch and assumes that both clusters are still there.
 func (c *Conn) headerOfRejection(ctx context.Context, member *grpc.ClientConn) *pb.ResponseHeader {
 	if c.LogsInPerStream() && c.cluster.err() != nil && c.authTokens.perStream.loggedInSince(time.Now().Add(-probeLoginInterval)) {
 		c.cluster.restartCountdown()

@@ -12,24 +12,26 @@ type Expectation struct {
 	On       *Route        // the route that the message took; nil means the current one
 	Sent     time.Time     // when it was sent
 	Deadline time.Time     // when a response stops being useful
-	Overdue  time.Duration // how long after Sent the client starts looking for evidence
+	Overdue  time.Duration // how long after sending the client starts a comparison
 
-	// Backstop, if positive, is how long after Sent the message counts as lost, provided that
-	// probes and other requests are much faster than that.
+	// Backstop, if positive, is the age at which the message counts as lost even though no member
+	// is bad. It applies only if probes and other requests take much less time than the message has
+	// been waiting.
 	Backstop time.Duration
 
-	// Urgent means that a lease depends on the response. The first comparison that such a message
-	// asks for doesn't wait for the gap that a slow cluster otherwise gets between comparisons.
+	// Urgent means that a lease depends on the response. In a slow cluster, the client normally
+	// leaves a gap between comparisons. The first comparison for an urgent message skips that gap.
 	Urgent bool
 
-	// holdoff is the shortest time after Sent until a resend, unless the client leaves the
-	// round-robin route first. It keeps resends that can't avoid a bad member from flooding the
-	// others. It doesn't delay comparisons, which other requests may be relying on.
+	// holdoff is the minimum age of the message before it is resent. It keeps resends that can't
+	// avoid a bad member from flooding the other members, so it doesn't apply once the client has
+	// switched from the round-robin route to a pinned one. It doesn't delay comparisons, which
+	// other requests may be relying on.
 	holdoff time.Duration
 
 	login   bool   // resending the message costs etcd a login
 	typical bool   // the message is an ordinary request, whose latency describes the cluster
-	term    uint64 // the Raft term that was known at Sent, or 0
+	term    uint64 // the Raft term that was known when the message was sent, or 0
 }
 
 // A Watchdog applies the rule for resending to one message. The rule is the same for requests,
@@ -39,7 +41,9 @@ type Expectation struct {
 //   - Its route leads to a member that is silent although another one has responded.
 //   - Its route was pinned, and has been given up.
 //   - etcd has elected a new leader, so it may have dropped the message.
-//   - It is far older than the probes that were sent after it; see Expectation.Backstop.
+//   - It has been waiting far longer than later probes took, so etcd has probably dropped it; see
+//     Expectation.Backstop. [Do] resends a request for this reason only once, after about half of
+//     its time limit, and never resends a login for it.
 //
 // A cluster that is merely slow provides no such evidence, so it gets no duplicates.
 type Watchdog struct {
@@ -54,8 +58,9 @@ type Watchdog struct {
 }
 
 // Expect starts a Watchdog, which the caller must stop when the response arrives. If the message
-// should be resent, the Watchdog calls resend once, from another goroutine. resend must not block
-// or call Stop. Its argument reports whether the backstop was the reason.
+// should be resent, the Watchdog calls the resend function once, from another goroutine. That
+// function must not block or call Stop. Its argument reports whether Expectation.Backstop was the
+// reason.
 //
 // Expect starts no goroutine until the message is overdue.
 func (c *Conn) Expect(e Expectation, resend func(backstop bool)) *Watchdog {
@@ -66,8 +71,8 @@ func (c *Conn) Expect(e Expectation, resend func(backstop bool)) *Watchdog {
 	return w
 }
 
-// Stop stops the Watchdog, and reports whether it has called resend. It never calls resend after
-// Stop has returned.
+// Stop stops the Watchdog, and reports whether it has called the resend function. The Watchdog
+// never calls that function after Stop has returned.
 func (w *Watchdog) Stop() (fired bool) {
 	if w.timer.Stop() {
 		return false
@@ -141,23 +146,25 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	return false, false
 }
 
-// awaitsLogin reports whether a login may have held up the message at any time since then.
+// awaitsLogin reports whether a login may have held up the message between the given time and now.
 func (w *Watchdog) awaitsLogin(since time.Time) bool {
 	t := &w.conn.authTokens
 	return !w.e.login && (t.loggingIn() || t.loggedInSince(since))
 }
 
-// evidence returns when the message should be resent according to what is known now, and a channel
-// that is closed when more is known. If there is no evidence, the time is past the deadline.
+// evidence returns when the message should be resent, according to what is known now. If there is
+// no reason to resend it, that time is past the deadline. backstop reports whether the reason is
+// Expectation.Backstop. The returned channel is closed when more is known.
 func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, changed <-chan struct{}) {
 	c, e, r := w.conn, w.e, &w.conn.router
 	r.mu.Lock()
 	found, changed, replaced := r.found, r.changed, e.On != r.current.Load()
-	// A duplicate that may reach the bad member again, or costs a login, needs recent evidence.
+	// A resend needs recent evidence of a silent member if it may reach that member again, or if it
+	// costs a login. Older evidence is enough for any other resend.
 	recent := r.judging || found.ended.After(e.Sent)
 	var silentSince time.Time
 	if round := e.On.outrun; round != nil && round.silent > 0 {
-		stillWaiting := now.Sub(round.began) < probeTimeout // as good as a new probe
+		stillWaiting := now.Sub(round.began) < probeTimeout // a pending probe is recent evidence
 		if recent || replaced && !e.login || e.login && stillWaiting {
 			silentSince = round.began
 		}
@@ -180,14 +187,16 @@ func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, c
 func (w *Watchdog) outrunAt(silentSince time.Time, found finding, replaced bool) time.Time {
 	c, e := w.conn, w.e
 	if e.login || !replaced {
-		// A login must still be in time for the leases that wait for it, and for its own deadline.
+		// Wait for strong evidence, but not so long that the resend is too late for the leases that
+		// depend on it. A login must also leave time before its own deadline.
 		wait := min(strongEvidence, cmp.Or(c.TTL/8, strongEvidence))
 		if e.login {
 			wait = min(wait, e.Deadline.Sub(silentSince)/2)
 		}
 		return silentSince.Add(wait)
 	}
-	// The member may just be far away. Avoiding it is free, but a duplicate is not.
+	// The member may just be far away. Routing new requests around it is free, but a duplicate is
+	// not, so allow time for a response from the farthest member.
 	farthest, known := c.distance()
 	if !known {
 		farthest = connectTime / 2
@@ -209,6 +218,7 @@ func (f finding) showsElection(e Expectation) bool {
 	case f.term > 0 && e.term > 0:
 		return f.term > e.term
 	}
-	// Without both terms, the only sign is a long silence of all members.
+	// If either Raft term is unknown, the only sign of an election is a long silence of all
+	// members.
 	return f.first >= stallTime && !f.began.Before(e.Sent)
 }
