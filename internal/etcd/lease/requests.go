@@ -15,8 +15,8 @@ import (
 const tagMask = 1<<24 - 1
 
 // Grant returns the ID of a new lease that is not renewed automatically. The low 24 bits of the ID
-// are tag, and ttl is rounded up to seconds. If the outcome is unknown, Grant returns the ID along
-// with the error; if etcd certainly granted nothing, the ID is 0.
+// are set to the given tag, and the TTL is rounded up to seconds. If the outcome is unknown, Grant
+// returns the ID along with the error. If etcd certainly granted nothing, the ID is 0.
 func Grant(limit request.Limit, conn *request.Conn, ttl time.Duration, tag uint32) (id int64, err error) {
 	for {
 		req := &pb.LeaseGrantRequest{ID: newID()&^tagMask | int64(tag), TTL: int64((ttl + time.Second - 1) / time.Second)}
@@ -57,8 +57,9 @@ func Renew(limit request.Limit, conn *request.Conn, id int64) (time.Duration, er
 	return ttl - margin(ttl), nil
 }
 
-// keepAlive sends a single keepalive. A unary call avoids the login that a stream may cost, but
-// etcd's grpc-proxy drops it without a response, so clients without a password use a stream.
+// keepAlive sends a single keepalive. A client with a password uses a unary call, which avoids the
+// login that a stream may cost. Other clients use a stream, because etcd's grpc-proxy drops the
+// unary call without a response.
 func keepAlive(ctx context.Context, conn *request.Conn, req *pb.LeaseKeepAliveRequest) (*pb.LeaseKeepAliveResponse, error) {
 	if conn.Etcd.Username != "" {
 		return conn.KeepAliveOnce(ctx, req)
@@ -76,8 +77,9 @@ func keepAlive(ctx context.Context, conn *request.Conn, req *pb.LeaseKeepAliveRe
 	return resp, err
 }
 
-// Revoke deletes a lease and all its keys. It is not an error if the lease doesn't exist: existed
-// is then false, unless another attempt of the same call may have revoked it.
+// Revoke deletes a lease and all its keys. It is not an error if the lease doesn't exist. The
+// existed result is false if the lease was certainly gone before the call. It is true if any
+// attempt of this call revoked the lease, or may have.
 func Revoke(limit request.Limit, conn *request.Conn, id int64) (existed bool, err error) {
 	r := request.Do(limit, conn, func(ctx context.Context) (*pb.LeaseRevokeResponse, error) {
 		resp, err := conn.Lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id})
