@@ -4,31 +4,38 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// In a long run of large groups without contention, the else branches never execute, but they and
-// the nesting still cost etcd and the client CPU time. The Committer then merges operations: it
-// sends their comparisons and success branches as one transaction with no else branch. etcd
-// evaluates all of a group's comparisons first in any case, so a merged transaction either has the
-// same effect as its operations, or has none and they are sent again.
+// In a long run of large groups without contention, the else branches never execute. They still
+// cost etcd and the client CPU time, and so does the nesting. The Committer then merges operations:
+// it sends their comparisons and success branches as one nested transaction with no else branch.
+//
+// Merging is safe because etcd evaluates all of a group's comparisons first in any case. If they
+// all succeed, a merged transaction has the same effect as its operations. If one fails, the merged
+// transaction has no effect. Its operations are then resent unmerged, which costs their callers one
+// more round trip, and the run starts again from zero.
 
 const (
-	// largeGroup is how many mergeable operations a group needs to be part of a run.
+	// largeGroup is how many mergeable operations a group needs in order to count toward longRun,
+	// and to have its operations merged.
 	largeGroup = 32
 
-	// longRun is how many mergeable operations must have succeeded in a run before any are merged.
-	// The run ends when any comparison fails, or when all lanes are free.
+	// longRun is how many mergeable operations must have succeeded in a row, in large groups,
+	// before any are merged. The count returns to zero when any comparison fails, or when all lanes
+	// are free.
 	longRun = 1000
 
-	// maxMerged is the most comparisons in a merged transaction. If one of them fails, the other
-	// operations are delayed too, and larger transactions are hardly any faster.
+	// maxMerged is the maximum number of comparisons, and of writes, in a merged transaction. At
+	// most this many operations therefore share one. If one comparison fails, all of those
+	// operations are delayed, and larger transactions are hardly any faster.
 	maxMerged = 40
 )
 
-// Reads builds the else branch of a transaction, which may only read keys that the transaction
-// compares, so that it needs no other permissions. Reads may be called from another goroutine, even
-// after the caller has given up.
+// A Reads function builds the else branch of a transaction. The branch may only read keys that the
+// transaction compares, so that it needs no other permissions. The function may be called from
+// another goroutine, even after the caller has given up.
 type Reads = func() []*pb.RequestOp
 
-// complete adds the else branch from reads, if any, to t.
+// complete gives t the else branch that the reads function builds. It leaves t unchanged if that
+// function is nil or t already has an else branch.
 func complete(t *pb.TxnRequest, reads Reads) *pb.TxnRequest {
 	if reads != nil && t.Failure == nil {
 		t.Failure = reads()
@@ -45,7 +52,7 @@ func countMergeable(group []*pendingTxn) (n int) {
 	return n
 }
 
-// A part is the operations that share one of a group's nested transactions.
+// A part is a set of operations that share one of a group's nested transactions.
 type part []*pendingTxn
 
 // partition divides a group into parts. If merge is false, each operation is a separate part.
@@ -59,8 +66,9 @@ func partition(group []*pendingTxn, merge bool) []part {
 			parts = append(parts, group[i:i+1])
 		}
 	}
-	// etcd adds a nested transaction's comparisons to the number of parts, so a part may use only
-	// as much of the limit as merging frees; see MaxOps.
+	// etcd's limit on operations applies to the number of parts plus the size of each part; see
+	// MaxOps. Merging lowers the number of parts, and a merged part may use only the room that this
+	// frees. Its size is therefore also capped at the number of mergeable operations.
 	most := min(len(mergeable), maxMerged)
 	for len(mergeable) > 0 {
 		n, size := 1, mergeable[0].size()
@@ -75,7 +83,8 @@ func partition(group []*pendingTxn, merge bool) []part {
 // size returns how much of etcd's limit on operations p uses in a merged transaction.
 func (p *pendingTxn) size() int { return max(len(p.txn.Compare), len(p.txn.Success)) }
 
-// txn returns the part's transaction, which has an else branch only if it is a single operation's.
+// txn returns the part's transaction. The transaction has no else branch if the part merges several
+// operations.
 func (ops part) txn() *pb.TxnRequest {
 	if len(ops) == 1 {
 		return complete(ops[0].txn, ops[0].reads)
