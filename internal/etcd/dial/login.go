@@ -25,8 +25,9 @@ func retryLogin(members int) grpc.UnaryClientInterceptor {
 		if !isLogin || !isBounded || request.IsMarked(ctx) {
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}
-		// Concurrent attempts can't share clientv3's opts, which refer to the caller's variables.
-		// Without its WaitForReady, gRPC also reports why it cannot connect.
+		// Omit clientv3's call options. They refer to the caller's variables, so concurrent
+		// attempts can't share them. They also include WaitForReady, which would keep gRPC from
+		// reporting why it cannot connect.
 		resp, err := request.LogIn(ctx, members, func(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error {
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}, login)

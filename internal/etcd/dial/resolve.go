@@ -17,8 +17,9 @@ const (
 	// reuseAfter is how long a dial waits for DNS before it uses the host's last addresses.
 	reuseAfter = 100 * time.Millisecond
 
-	// reportAfter is how long a dial waits for DNS if there are no such addresses. It then fails, so
-	// that a request that times out can name the cause. gRPC's next dial waits for the same lookup.
+	// reportAfter is how long a dial waits for DNS if the host has no earlier addresses. The dial
+	// then fails, so that a request that times out can name DNS as the cause. gRPC's next dial
+	// waits for the same lookup.
 	reportAfter = time.Second
 
 	// lookupTimeout limits a lookup. By default, the resolver tries three name servers twice, for
@@ -88,11 +89,12 @@ func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, erro
 	return h.addresses, nil
 }
 
-// start returns the running lookup of a name, which it starts if necessary, and how long to wait
-// for it.
+// start returns the running lookup of a name, and how long a dial should wait for it. It starts a
+// lookup if none is running.
 //
-// No one waits for the lookup's goroutine, because the next dial needs its result even if that
-// dial belongs to a new client. Each name has at most one, and it exits within lookupTimeout.
+// The lookup's goroutine may outlive the client, because the next dial needs its result even if
+// that dial belongs to a new client. Each name has at most one such goroutine, which exits within
+// lookupTimeout.
 func (r *resolver) start(name string) (h *host, l *lookup, wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
