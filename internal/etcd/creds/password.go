@@ -16,8 +16,9 @@ import (
 	"google.golang.org/grpc"
 )
 
-// UseLogin makes an etcd client log in with the credentials that get returns. It calls get once
-// now, and again whenever etcd rejects the last credentials. timeout limits each call.
+// UseLogin makes an etcd client log in with the credentials that the get function returns. It calls
+// the function once now, and again whenever etcd rejects the last credentials. The timeout limits
+// each call.
 func UseLogin(config *clientv3.Config, get func(context.Context) (user, password string, err error), timeout time.Duration) error {
 	r := &rotation{get: get, timeout: timeout}
 	var err error
@@ -87,7 +88,7 @@ func (r *rotation) intercept(ctx context.Context, method string, req, reply any,
 	case next != last:
 		rejected, err = logIn(next)
 	}
-	if rejected && accepted != nil { // get may return a new password soon
+	if rejected && accepted != nil { // r.get may return a new password soon
 		err = rotatingError{fmt.Errorf("user %s: %w", next.user, rpctypes.Error(err))}
 	}
 	return err

@@ -20,8 +20,8 @@ type pemFile struct {
 	piped bool // the file can be read only once
 }
 
-// openPEM reads a file. It reuses an earlier file with the same path, because one pipe may carry
-// both a certificate and its key.
+// openPEM reads a file. If one of the earlier files has the same path, openPEM returns that file
+// instead of reading it again, because one pipe may carry both a certificate and its key.
 func openPEM(path string, earlier ...pemFile) (pemFile, error) {
 	if path == "" {
 		return pemFile{}, nil
@@ -43,8 +43,9 @@ func (f pemFile) reread() (pemFile, error) {
 	return openPEM(f.path)
 }
 
-// editorMarks removes what editors add and package pem rejects. A byte order mark may precede any
-// block, because bundles are made by concatenating files.
+// editorMarks removes the byte order marks and carriage returns that editors add and package pem
+// rejects. A byte order mark may precede any block, because bundles are made by concatenating
+// files.
 var editorMarks = strings.NewReplacer("\ufeff", "", "\r\n", "\n", "\r", "\n")
 
 func (f pemFile) bytes() []byte { return []byte(editorMarks.Replace(f.text)) }

@@ -17,9 +17,11 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// UseCertificates configures TLS from the PEM files at the given paths. An empty ca selects the
-// system roots, and an empty cert disables mutual TLS. config must have an endpoint; if the first
-// one starts with http://, the files are checked but not used.
+// UseCertificates configures TLS from the PEM files at the given paths. If ca is empty, the system
+// roots are used. If cert is empty, mutual TLS is disabled.
+//
+// config must have an endpoint. If the first one starts with http://, the files are checked but not
+// used.
 func UseCertificates(config *clientv3.Config, ca, cert, key string) error {
 	files := tlsFiles{base: cmp.Or(config.TLS, &tls.Config{}).Clone()}
 	for i, path := range []string{ca, cert, key} {
