@@ -38,11 +38,13 @@ const (
 // readLanes is how many transactions one call of readRanges has in flight.
 const readLanes = 4
 
-// Scan returns the keys under a prefix that need selects, in order. It first lists the keys without
-// their values, so it transfers only the values that are needed. The result is not a snapshot.
+// Scan returns keys under a prefix, in order, without downloading other applications' data. It
+// lists up to 16,000 keys at a time without their values, and asks the need function about each
+// one. It then fetches and returns only the keys that the caller needs. The result is not a
+// snapshot.
 //
-// ctx bounds the whole scan. The client's timeout applies to a single-page scan as a whole, and to
-// each request of a longer scan.
+// ctx bounds the whole scan. If the keys fit in the first page, the client's timeout also applies
+// to the whole scan. Otherwise it applies to each request.
 func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) ([]*mvccpb.KeyValue, error) {
 	var found []*mvccpb.KeyValue
 	s, end := scan{client: c, ctx: ctx, need: need, first: c.Within(ctx)}, watch.PrefixEnd(prefix)
@@ -71,7 +73,7 @@ func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) 
 	return nil, err
 }
 
-// A page holds all the keys in [from, end), in order and without their values.
+// A page holds all the keys in the range [from, end), in order and without their values.
 type page struct {
 	from, end []byte
 	keys      []*mvccpb.KeyValue
@@ -116,16 +118,20 @@ func (s scan) list(from, end []byte, size int64) (page, error) {
 //
 // Since etcd 3.7, a keys-only read omits lease IDs unless it is sorted by value, which only works
 // for a bounded range. A page that shows no leases may therefore have to be listed again, sorted by
-// value. That transaction first checks for one of two shortcuts, because nesting both would send it
-// through Raft. After a page without leases, it lists nothing if this page has none either.
-// Otherwise, if the candidate keys are adjacent and all have leases, it returns their values, which
-// saves a round trip.
+// value. The transaction that does so first tries one of two shortcuts:
+//
+//   - If the previous page had no needed key with a lease, the transaction checks whether any
+//     candidate key has a lease. If none has, it lists nothing.
+//   - Otherwise, if the candidate keys are adjacent, it checks whether they all have leases. If so,
+//     it returns their values, which saves a round trip.
+//
+// Trying both shortcuts would take a nested transaction, which etcd sends through Raft.
 func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 	ranges, guessed := s.ranges(p, !slices.ContainsFunc(p.keys, hasLease))
 	if guessed {
 		p.from, p.end = ranges[0].Key, ranges[len(ranges)-1].RangeEnd
 		t := reading(&pb.RangeRequest{Key: p.from, RangeEnd: p.end, KeysOnly: true, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_ASCEND})
-		allLeases := func(result pb.Compare_CompareResult) []*pb.Compare { // compares each with 0
+		allLeases := func(result pb.Compare_CompareResult) []*pb.Compare { // compares lease IDs with 0
 			return []*pb.Compare{{Key: p.from, RangeEnd: p.end, Target: pb.Compare_LEASE, Result: result, TargetUnion: &pb.Compare_Lease{}}}
 		}
 		switch {
@@ -151,8 +157,10 @@ func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 }
 
 // ranges returns a read for each run of needed keys. Each range extends to the neighboring keys
-// that aren't needed, so it also covers keys that were created since the page was listed. guessed
-// reports whether the result depends on assumeLeased.
+// that aren't needed, so it also covers keys that were created since the page was listed.
+//
+// If assumeLeased is true, every key is treated as having a lease. The guessed result reports
+// whether that assumption selected any key.
 func (s scan) ranges(p page, assumeLeased bool) (ranges []*pb.RangeRequest, guessed bool) {
 	var open *pb.RangeRequest
 	for i, kv := range p.keys {
