@@ -189,75 +189,29 @@ const (
 
 // Schedule is a distributed cron. Every replica calls it at startup with the same name and
 // schedule, and at each tick (scheduled time), Schedule calls fn on one of them. It blocks until
-// ctx is done.
+// ctx is done. A new job first runs at the first tick after any replica calls Schedule.
 //
 // schedule.Next must return the first tick after the given time, as the schedules of
 // github.com/robfig/cron do. fn receives the tick and the fencing token. It must return when its
 // context is canceled, or runs may overlap.
 //
-// Runs are at-least-once, so make fn idempotent. A tick is complete when fn returns nil, and until
-// then any replica may run it:
+// Runs are at-least-once, so make fn idempotent. A tick is complete once fn has returned nil and
+// that result is stored in the job's record; see [Client.Once]. Until then, any replica may run it:
 //
-//   - If fn returns an error, Schedule logs and records the failure, releases the lock, and retries
-//     with a backoff that grows to ten minutes (about 150 attempts a day). The backoff never delays
-//     the next tick. To give up on a tick, return nil, which counts as a success.
-//   - If the replica shuts down during a run, as in a deploy, another replica retries within about
-//     ten seconds. After a crash, the retry waits for the TTL to expire.
-//   - If etcd or all replicas are down at a tick, the run starts within about ten seconds of
-//     recovery. A single run catches up on all missed ticks, and receives the latest of them. A run
-//     that takes longer than the interval delays the next one.
+//   - If fn returns an error, Schedule logs and records the failure, and retries with a backoff
+//     that grows to ten minutes but never delays the next tick. To give up on a tick, return nil.
+//   - If the replica shuts down during a run, another one retries within about ten seconds. After a
+//     crash, the retry waits for the TTL to expire.
+//   - After an outage of etcd or of all replicas, a single run catches up on all missed ticks
+//     within about ten seconds, and receives the latest of them. A run that takes longer than the
+//     interval delays the next one.
 //   - If fn panics, the failure is recorded and the tick is skipped, so that the same panic does
-//     not crash every replica in turn. A run that exhausts memory can still do that. To stop such a
-//     job, acquire its lock by hand: no replica runs the job while another client holds the lock.
-//   - If etcd is unreachable for longer than the TTL when fn returns, the tick runs again.
+//     not crash every replica in turn.
 //
-// To run the job now, call [Client.Once] with the same name and time.Now() as the tick. If that run
-// succeeds, it completes the pending tick. A run under [Client.Do] is not recorded.
+// Schedule returns the same errors as [Client.Lead], or an error when the schedule has no more
+// ticks. The [recipe] covers time zones, jitter, manual runs and changing the schedule.
 //
-// # Job record
-//
-// Keys with the prefix NAME/.once store the last completed tick, the outcome of the last run, and
-// the next expected tick. Grant the etcd user permission for that whole prefix. The "locker check"
-// command reads these keys to monitor the job. A new job first runs at the first tick after any
-// replica calls Schedule. If an operator deletes the keys, running replicas continue from their
-// in-memory state.
-//
-// # Changing the schedule
-//
-// Changing the schedule does not trigger a run: the new schedule's ticks count from the moment it
-// is deployed. A tick of the old schedule that was already due still runs. So does a tick that
-// moved earlier by less than half the interval, if the deploy falls between its new and its old
-// time.
-//
-// During a canary or a slow rollout, the ticks of both schedules run. Each replica checks the job
-// record at least every 15 minutes, and corrects what the other schedule left there. Until then, a
-// replica that starts takes the difference for a schedule change: it may run a tick of the other
-// schedule, or skip one of its own that passed while no replica with its schedule was running.
-//
-// Schedule needs the full job record to detect a change; without it, deploying a new schedule may
-// trigger one run. The record is incomplete if the etcd user has permission for only the keys NAME
-// and NAME/.once, or if only older versions of this package have run the job.
-//
-// To add jitter, have Next add a random delay. The replicas agree on the tick in the job record,
-// which may run even if the schedule changes before then. Keep the delay under a third of the
-// shortest interval, or a deploy may confuse it with a schedule change and skip a tick.
-//
-// # Time zones and clock skew
-//
-// A cron schedule uses the process's time zone unless it names one, and all replicas must use the
-// same zone. Schedule runs only the ticks that Next returns: in New York, a job for 02:00 is
-// skipped when daylight saving time begins, and a job for 01:30 runs twice when it ends.
-//
-// If the replicas' clocks differ, the job runs when the fastest clock reaches the tick. If a
-// replica with a fast clock has stored a tick far in the future, the other replicas log a warning,
-// and resume the job after two ticks pass without a run.
-//
-// # Errors
-//
-// Schedule returns the context's error, [ErrClosed], or an error when the schedule has no more
-// ticks. It survives etcd outages. If etcd rejects its first requests, for example because of a
-// missing permission, Schedule returns that error immediately. If etcd starts rejecting requests
-// later, Schedule returns the error only if it persists for a minute.
+// [recipe]: https://github.com/PumpkinSeed/locker/blob/master/docs/recipes.md#scheduled-jobs
 func (c Client) Schedule(ctx context.Context, name, value string, schedule interface{ Next(time.Time) time.Time },
 	fn func(ctx context.Context, tick time.Time, token int64) error) error {
 	c.maxWait = 0
