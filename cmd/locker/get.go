@@ -24,7 +24,10 @@ var getCommand = command{
 Prints the value that the holder stored in the lock, followed by a newline. If
 readers hold the lock, prints one line per reader. On a terminal, a value that
 contains control characters is quoted. Exits with status 1 if the lock is not
-held.`,
+held.
+
+For a job, NAME/.once holds the last completed tick, which is printed in local
+time on a terminal and in UTC otherwise.`,
 	setUp: func(in *invocation) func([]string) error {
 		asJSON := in.own.Bool("json", false, "print one JSON object per holder")
 		return func(args []string) error {

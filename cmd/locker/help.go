@@ -103,16 +103,18 @@ const connectionHelp = `ENVIRONMENT
 `
 
 const statusHelp = `EXIT STATUS
-  0      success; run exits with the status of COMMAND
+  0      success, or run skipped a completed tick; otherwise run exits with the
+         status of COMMAND
   1      get, release: the lock is not held
   2      check: a job is late or has never succeeded
   3      check: the result is unknown, or an error occurred
-  64     invalid command line or configuration
+  64     invalid command line or configuration, or release without -force
   69     etcd is unreachable or not responding
   70     any other error
   74     the lock was lost or about to be lost, so COMMAND was terminated or
          never started
-  75     the lock is held by another client; -busy-status changes this status
+  75     the lock is held by another client or by an enclosing locker run, or
+         has changed hands since release's -token; see also run -busy-status
   77     etcd authentication failed or permission was denied
   126    COMMAND cannot be executed
   127    COMMAND was not found

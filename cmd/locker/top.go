@@ -20,7 +20,7 @@ waiters, the locks that have been held longest, and idle jobs.
             a key that blocks the lock until someone deletes it. "detached"
             marks a lock that no client keeps alive.
   HELD      How long the lock has been held. >5m means at least 5m: top did
-            not see it acquired.
+            not see it acquired. Detaching a lock restarts this time.
   WAITING   The number of waiters, followed by the first waiter and, if there
             is room, how long it has waited.
   RENEWED   When the holder last renewed its lease. An "unresponsive" holder
