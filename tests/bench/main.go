@@ -1,4 +1,5 @@
-// Command bench prints the results behind the second half of docs/performance.md:
+// Command bench prints the results in README.md, and those for a slow or failing cluster in
+// docs/performance.md:
 //
 //	go run -C tests ./bench [-quick] [-only TABLE]
 //
