@@ -51,6 +51,7 @@ func TestJobs_One(t *testing.T) {
 		"OK: db last succeeded for tick 2026-02-01T00:00:00Z":                                                 tickOnly(day.AddDate(0, 0, 1)),
 		"UNKNOWN: db last succeeded for tick 52, at an unknown time":                                          tickOnly(time.Unix(0, 52)),
 		"UNKNOWN: db has not succeeded yet; its first tick is at 2026-02-01 03:20":                            started,
+		"UNKNOWN: db has not succeeded yet; its first tick is at 2026-02-01 01:20":                            {Tick: day, Next: now.Add(-time.Hour)}, // may still be running
 		"CRITICAL: db has never succeeded":                                                                    {Tick: day, Next: now.Add(-3 * time.Hour)},
 		"CRITICAL: db has never succeeded, failing since 2026-02-01 01:20 (panic)":                            failed(started, keys.Panicked),
 		"OK: db last succeeded 5h ago, at 2026-01-31 21:20 by db-2:47, failing since 2026-02-01 01:20":        failed(ended(now.Add(-5*time.Hour)), keys.Failed),

@@ -1,17 +1,20 @@
 package release
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -63,5 +66,25 @@ func TestDetached_NoSpace(t *testing.T) {
 		require.NoError(t, Detached(c, h))
 		_, err = c.Locks.Extend(t.Context(), "doc", h.Token)
 		require.ErrorIs(t, err, locker.ErrLost)
+	})
+}
+
+// A key with a lease is somebody's lock, even if it has the name of a key in a job's record.
+func TestJobRecord_SparesKeysWithALease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		client := server.NewClient()
+		_, err := client.Once(t.Context(), "job", "db-1", time.Now(), func(context.Context, int64) error { return nil })
+		require.NoError(t, err)
+		lease, err := server.Etcd().Grant(t.Context(), 60)
+		require.NoError(t, err)
+		_, err = server.Etcd().Put(t.Context(), keys.Status("job"), "held", clientv3.WithLease(lease.ID))
+		require.NoError(t, err)
+		c := new(connect.Settings).NewConn(client)
+		tick, err := state.Lock(t.Context(), c, keys.Tick("job"))
+		require.NoError(t, err)
+		_, others, err := JobRecord(c, tick)
+		require.NoError(t, err)
+		require.Equal(t, []string{keys.Run("job")}, others)
 	})
 }
