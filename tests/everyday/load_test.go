@@ -148,6 +148,18 @@ func TestCrowd_AuthTokensExpireTogether(t *testing.T) {
 	})
 }
 
+// The clients send their requests to the nearest member, which could not check all of their
+// passwords within the timeout.
+func TestCrowd_SpreadsLoginsAcrossDataCenters(t *testing.T) {
+	withCrowds(t, situation{passwordOnly: true, latency: [members]time.Duration{0, 40 * ms, 160 * ms}}, func(t *testing.T, c *crowd) {
+		c.start(12, 300*ms, ttls[1])
+		c.work(7 * time.Second)
+		c.virtual.loginTime.Store(int64(time.Second))
+		c.virtual.etcd.ExpireTokens()
+		assert.Zero(t, c.work(7*time.Second).failed.Load(), "failed calls")
+	})
+}
+
 // A slow cluster makes the clients patient. They must still notice in time that the logins which
 // their leases depend on have reached a frozen member.
 func TestCrowd_LogsInPastAFrozenMemberOfASlowCluster(t *testing.T) {
@@ -220,6 +232,31 @@ func TestCrowd_AvoidsABadMember(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Once the bad member has recovered, the keepalives and the watches leave the extra connections, so
+// that those can be closed.
+func TestCrowd_ClosesExtraConnections(t *testing.T) {
+	withCrowds(t, situation{}, func(t *testing.T, c *crowd) {
+		if c.setup.plain && c.setup.password {
+			t.Skip("moving a stream would cost a login")
+		}
+		open := func() (n int64) {
+			for _, m := range c.virtual.members {
+				n += m.routes[subjects].open.Load()
+			}
+			return n
+		}
+		c.start(9, 100*ms, ttls[0])
+		c.work(3 * time.Second)
+		usual := open()
+		repair := isolate(c.world, c.follower())
+		c.work(5 * time.Second)
+		repair()
+		assert.Greater(t, open(), usual)
+		time.Sleep(time.Minute)
+		assert.Equal(t, usual, open())
+	})
 }
 
 // The first call after a follower has frozen has only 200 ms, whichever member it reaches.

@@ -49,6 +49,7 @@ type route struct {
 	process *valve // the member's; its kernel still accepts connections and buffers their data
 
 	distance time.Duration // the round trip of a TCP handshake
+	open     atomic.Int64  // connections that the clients have not closed
 
 	mu       sync.Mutex        // guards all below
 	listener *bufconn.Listener // nil while connections are refused
@@ -87,6 +88,7 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 	}
 	c := &conn{Conn: raw, route: r, sent: make(chan []byte, 200), closed: make(chan struct{})}
 	c.forwarding.Go(c.forward)
+	r.open.Add(1)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.conns = append(r.conns, raw)
@@ -151,7 +153,10 @@ func (c *conn) forward() {
 }
 
 func (c *conn) Close() error {
-	c.closing.Do(func() { close(c.closed) })
+	c.closing.Do(func() {
+		c.route.open.Add(-1)
+		close(c.closed)
+	})
 	defer c.forwarding.Wait()
 	return c.Conn.Close()
 }

@@ -60,8 +60,11 @@ func ShareAuthToken(ctx context.Context, method string, req, reply any, cc *grpc
 		return t.share(ctx, out, func(ctx context.Context) (*pb.AuthenticateResponse, error) {
 			ctx = unmark(ctx) // the interceptor may be installed twice
 			resp := &pb.AuthenticateResponse{}
-			on := t.conn.router.acquire()
-			defer t.conn.router.release(on)
+			on := t.conn.router.roundRobin
+			if !t.conn.router.spreadsLogins() {
+				on = t.conn.router.acquire()
+				defer t.conn.router.release(on)
+			}
 			// Omit opts, which may point to the variables of a caller that has since returned.
 			return resp, invoke(ctx, method, req, resp, cmp.Or(on.cc, cc))
 		})

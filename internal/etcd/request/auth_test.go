@@ -235,3 +235,26 @@ func TestCertificateOfAnotherUser(t *testing.T) {
 	<-responded
 	require.NoError(t, write(t.Context()))
 }
+
+// The auth token of the login in clientv3.New serves until etcd rejects it. Until then, a denial is
+// final.
+func TestShareAuthToken_FirstLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(KeepFirstLogin(t.Context()), time.Minute)
+		defer cancel()
+		_, err := LogIn(ctx, 1, func(_ context.Context, _ string, _, reply any, _ ...grpc.CallOption) error {
+			reply.(*pb.AuthenticateResponse).Token = "first"
+			return nil
+		}, &pb.AuthenticateRequest{})
+		require.NoError(t, err)
+		s := &loginServer{conn: NewConn(clientv3.NewCtxClient(ctx))}
+		defer s.conn.Close()
+		s.conn.Etcd.Username = "root"
+		require.ErrorIs(t, s.deny(ctx, func() {}), rpctypes.ErrPermissionDenied)
+		time.Sleep(authTokenGrace)
+		s.reject(ctx)
+		authToken, err := s.logIn(ctx)
+		require.NoError(t, err)
+		require.Equal(t, "token 1", authToken)
+	})
+}

@@ -63,8 +63,9 @@ type round struct {
 	began time.Time
 
 	// Guarded by router.mu:
-	silent int      // probes without a response, even if they have timed out
-	prompt []string // the addresses that responded before the route was judged
+	silent int           // probes without a response, even if they have timed out
+	took   time.Duration // time until the most recent response
+	prompt []string      // the addresses that responded before the route was judged
 	judged bool
 }
 
@@ -309,6 +310,7 @@ func (k *comparison) ask(on *Route, n int) *round {
 				return
 			}
 			r.mu.Lock()
+			round.took = time.Since(round.began)
 			if round.silent--; !round.judged {
 				round.prompt = append(round.prompt, address)
 			}

@@ -27,12 +27,14 @@
 //
 // While the route is pinned, the client probes all members every 5 to 60 s. It returns to the
 // round-robin route once all of them have responded three times in a row, or as soon as the pinned
-// member fails.
+// member fails. If it avoids the other members only for their distance, its logins still take the
+// round-robin route, so that a burst of them is spread across all members.
 //
 // An etcd client that has a password but lacks [ShareAuthToken] is a special case. It logs in for
 // every stream, always on the round-robin route. While such a login is slow, package lease sends
 // its keepalives as unary calls, which need no login. While a member is known to be bad, an overdue
-// login is resent as a pair, so that one of the two reaches another member.
+// login is resent as a pair, so that one of the two reaches another member. That is unnecessary if
+// the bad member has no etcd leader, because it then rejects logins immediately.
 //
 // # Files
 //

@@ -190,6 +190,13 @@ func (r *responseTracker) measure(spread time.Duration) {
 	r.spread, r.farthest, r.measured = spread, spread, true
 }
 
+// initialSpread returns what [responseTracker.measure] has recorded, which doesn't decay.
+func (r *responseTracker) initialSpread() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.spread
+}
+
 // distance returns how much longer the farthest member takes than the nearest.
 func (r *responseTracker) distance() (farthest time.Duration, known bool) {
 	r.mu.Lock()

@@ -54,6 +54,11 @@ type router struct {
 	nextComparison time.Time // the earliest start of the next comparison
 	found          finding   // from the most recent comparison in which a member responded
 
+	// When a member on the round-robin route last rejected a message because it had no etcd leader,
+	// and the Raft term that was known then.
+	rejected     time.Time
+	rejectedTerm uint64
+
 	probing   int       // probes in flight
 	lastProbe time.Time // when the most recent probe was sent
 }
@@ -80,6 +85,17 @@ func (r *router) acquire() *Route {
 	to := r.current.Load()
 	to.users++
 	return to
+}
+
+// spreadsLogins reports whether a login should take the round-robin route even if the current route
+// is pinned. That is so if the members that the client avoids are merely far away. All nearby
+// clients pin their routes to the same member, which would have to check every password.
+func (r *router) spreadsLogins() bool {
+	usual := min(minTolerance+2*r.conn.initialSpread(), strongEvidence)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	round := r.roundRobin.outrun
+	return round != nil && round.silent == 0 && round.took <= usual
 }
 
 // release undoes [router.acquire].
@@ -134,10 +150,24 @@ func (r *router) failed(on *Route, err error) {
 		// Another member would do no better.
 	case on.pinned():
 		r.unpin(on, attempt{err})
-	case errors.Is(Error(err), rpctypes.ErrNoLeader) && r.conn.Members() == 1:
+	case errors.Is(Error(err), rpctypes.ErrNoLeader):
+		term := r.conn.Now().Term()
+		r.mu.Lock()
+		r.rejected, r.rejectedTerm = time.Now(), term
+		r.mu.Unlock()
 		// If the endpoint is a load balancer, a new connection may reach a member with a leader.
-		r.compare(stallTime, 0, 0, false)
+		if r.conn.Members() == 1 {
+			r.compare(stallTime, 0, 0, false)
+		}
 	}
+}
+
+// partitionedBy reports whether the bad member on the round-robin route was known to be
+// partitioned, rather than hung, at the given time. That is so if a member had recently reported
+// that it has no etcd leader, although the others have kept theirs. Such a member rejects a login
+// immediately, so a login that is pending has reached another one. The caller must hold mu.
+func (r *router) partitionedBy(t time.Time) bool {
+	return r.found.term > 0 && r.found.term == r.rejectedTerm && !r.rejected.After(t) && time.Since(r.rejected) < rejectionLife
 }
 
 // readmitAfter is how many comparisons in a row must find all members responsive before the client

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/test/bufconn"
@@ -34,6 +35,7 @@ type rig struct {
 	log     strings.Builder // read it with logged
 
 	writes, probes, canceled atomic.Int64 // as the members see them
+	overloaded               atomic.Int64 // how many more requests the members reject as too many
 	dials, open              atomic.Int64
 	deadUpTo                 atomic.Int64 // the connections up to this number deliver nothing
 	connectTime              atomic.Int64 // how long a new connection takes, in nanoseconds
@@ -99,6 +101,9 @@ func (r *rig) serve(member int) grpc.UnaryServerInterceptor {
 		}
 		if syncutil.Sleep(ctx, ms+time.Duration(r.delay[member].Load())); ctx.Err() != nil {
 			r.canceled.Add(1)
+		}
+		if r.overloaded.Add(-1) >= 0 {
+			return nil, rpctypes.ErrGRPCRequestTooManyRequests
 		}
 		return serve(ctx, req)
 	}
@@ -307,6 +312,104 @@ func TestRoute_PinnedMemberFails(t *testing.T) {
 	}
 }
 
+// Another member would be just as overloaded, so the client doesn't go back to the bad one.
+func TestRoute_StaysPinnedWhenEtcdIsBusy(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[2].Lag(true)
+		r.write(3, time.Second)
+		time.Sleep(time.Second)
+		r.overloaded.Store(1)
+		r.write(1, time.Second)
+		require.NotContains(t, r.logged(), "again")
+	})
+}
+
+// What the client knew about a member before it pinned its route is no reason to resend later.
+func TestRoute_ForgetsTheBadMemberWhenUnpinned(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.delay[2].Store(int64(time.Hour))
+		r.write(3, time.Second)
+		time.Sleep(time.Second)
+		r.router.unpin(r.router.current.Load(), errEndpointsChanged)
+		require.False(t, r.resendsLogin(0), "no comparison has found a bad member since")
+	})
+}
+
+// resendsLogin reports whether there is a reason to resend a login that was sent on the round-robin
+// route, the given time ago.
+func (r *rig) resendsLogin(age time.Duration) bool {
+	e := Expectation{On: r.router.roundRobin, Sent: time.Now().Add(-age), Deadline: time.Now().Add(time.Minute), Overdue: time.Hour, login: true}
+	w := r.Expect(e, func(bool) {})
+	defer w.Stop()
+	at, _, _ := w.evidence(time.Now())
+	return at.Before(e.Deadline)
+}
+
+// A partitioned member rejects logins, so a pending login has reached another member and is merely
+// slow. That doesn't hold for a login that was sent before the member noticed the partition, or for
+// a rejection that was part of an election.
+func TestResend_NoLoginWhileTheBadMemberRejectsThem(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[2].Isolate(true)
+		r.write(3, time.Second)
+		time.Sleep(memetcd.ElectionTime)
+		require.True(t, r.resendsLogin(0), "the member may be hung")
+		r.Recover(r.router.roundRobin, rpctypes.ErrGRPCNoLeader)
+		require.False(t, r.resendsLogin(0))
+		require.True(t, r.resendsLogin(ms), "sent before the rejection")
+		time.Sleep(rejectionLife)
+		require.True(t, r.resendsLogin(0), "the member may have hung since")
+
+		r.Recover(r.router.roundRobin, rpctypes.ErrGRPCNoLeader)
+		r.cluster.ElectLeader()
+		r.router.compare(stallTime, 0, 0, true)
+		time.Sleep(stallTime)
+		require.True(t, r.resendsLogin(0), "after an election")
+	})
+}
+
+// Logins may go to a member that the client avoids for its distance, but not to one that has become
+// slow or unresponsive.
+func TestRoute_SpreadsLogins(t *testing.T) {
+	for _, c := range []struct {
+		atStart, later time.Duration
+		want           bool
+	}{{300 * ms, 300 * ms, true}, {0, 300 * ms, false}, {300 * ms, 2 * time.Second, false}, {300 * ms, time.Hour, false}} {
+		withRig(t, "0 1 2", func(r *rig) { r.delay[2].Store(int64(c.atStart)) }, func(t *testing.T, r *rig) {
+			r.delay[2].Store(int64(c.later))
+			r.write(6, 5*time.Second)
+			time.Sleep(3 * time.Second)
+			require.NotEmpty(t, r.pinnedTo(), c)
+			require.Equal(t, c.want, r.router.spreadsLogins(), c)
+		})
+	}
+}
+
+// Closing waits for the last probe, and no longer.
+func TestDrain_ReturnsAfterTheLastProbe(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		done := r.router.startProbe()
+		time.AfterFunc(20*ms, done)
+		began := time.Now()
+		r.Drain(t.Context())
+		require.Equal(t, 20*ms, time.Since(began))
+	})
+}
+
+// If the first lease isn't granted, Verify never takes over the connections that were opened for it.
+func TestPredial_ClosesUnusedConnections(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		unverified := NewConn(r.Etcd)
+		defer unverified.Close()
+		done := unverified.Predial()
+		synctest.Wait()
+		require.EqualValues(t, 6, r.open.Load())
+		done()
+		synctest.Wait()
+		require.EqualValues(t, 3, r.open.Load())
+	})
+}
+
 func TestRoute_EndpointsChange(t *testing.T) {
 	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
 		r.cluster.Members()[2].Lag(true)
@@ -406,6 +509,16 @@ func TestResend_AfterALeadershipTransfer(t *testing.T) {
 	})
 }
 
+// A login survives an election unless etcd says otherwise, and a burst of logins can silence every
+// member. Neither sign is a reason to send another one.
+func TestResend_NoLoginAfterAnElection(t *testing.T) {
+	sent := time.Now()
+	for _, f := range []finding{{began: sent, ended: sent, term: 2}, {began: sent, ended: sent, first: stallTime}} {
+		require.True(t, f.showsElection(Expectation{Sent: sent, term: 1}))
+		require.False(t, f.showsElection(Expectation{Sent: sent, term: 1, login: true}))
+	}
+}
+
 // The user may read only its own keys. A probe reads one of those, so that it learns the Raft term.
 func TestProbe_ReadsAKeyOfTheClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -423,6 +536,21 @@ func TestProbe_ReadsAKeyOfTheClient(t *testing.T) {
 		group := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: own}}}}
 		require.NoError(t, Do(within(time.Minute), conn, func(ctx context.Context) (*pb.TxnResponse, error) { return conn.KV.Txn(ctx, group) }).Err)
 		require.Equal(t, "locks/a", <-probed)
+	})
+}
+
+// A denial reveals no Raft term, so the client looks for another key once etcd denies a probe.
+func TestProbe_ForgetsADeniedKey(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newConn(t)
+		defer c.Close()
+		c.Use(invokingKV{invoke: func(context.Context, string, any, any, ...grpc.CallOption) error {
+			return rpctypes.ErrGRPCPermissionDenied
+		}}, nil, nil)
+		c.readable.Store(new([]byte("denied")))
+		c.router.compare(stallTime, 0, 0, true)
+		synctest.Wait()
+		require.Nil(t, c.readable.Load())
 	})
 }
 
@@ -518,6 +646,15 @@ func TestRoute_BehindALoadBalancer(t *testing.T) {
 			require.Equal(t, ms, r.write(10, 5*time.Second), what)
 		})
 	}
+}
+
+// The first new connection through the load balancer reaches the bad member again.
+func TestRoute_BalancerRepeatsTheBadMember(t *testing.T) {
+	withRig(t, "balancer", nil, func(t *testing.T, r *rig) {
+		r.cluster.Members()[1].Pause()
+		r.dials.Add(2)
+		require.Less(t, r.write(1, 5*time.Second), minOverdue+stallTime+minTolerance+10*ms)
+	})
 }
 
 // Behind a load balancer, a member without an etcd leader rejects every stream, so nothing is ever

@@ -60,6 +60,10 @@ const (
 	// short TTL reduces it; see [Watchdog.outrunAt].
 	strongEvidence = time.Second
 
+	// rejectionLife is how long a member that had no etcd leader is assumed to keep rejecting
+	// logins; see [router.partitionedBy].
+	rejectionLife = 5 * time.Second
+
 	// probeTimeout limits a comparison and each of its probes. It exceeds etcd's own request
 	// timeout of 7 s, because etcd before 3.7 counts a canceled request as a failed RPC.
 	probeTimeout = 10 * time.Second

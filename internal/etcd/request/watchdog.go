@@ -163,7 +163,7 @@ func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, c
 	// costs a login. Older evidence is enough for any other resend.
 	recent := r.judging || found.ended.After(e.Sent)
 	var silentSince time.Time
-	if round := e.On.outrun; round != nil && round.silent > 0 {
+	if round := e.On.outrun; round != nil && round.silent > 0 && !(e.login && r.partitionedBy(e.Sent)) {
 		stillWaiting := now.Sub(round.began) < probeTimeout // a pending probe is recent evidence
 		if recent || replaced && !e.login || e.login && stillWaiting {
 			silentSince = round.began
