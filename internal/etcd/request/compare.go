@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
 
@@ -31,7 +32,8 @@ import (
 // member, in which case the overdue request asks for another comparison.
 //
 // Probes don't require an etcd leader. Without one, they wait inside etcd, which costs less than
-// polling and reveals the end of an election immediately.
+// polling and reveals the end of an election immediately. The exception is the first attempt of a
+// probe during an unexplained silence. Its rejection lets a request that times out name the cause.
 type comparison struct {
 	router  *router
 	hurry   time.Duration // caps each wait, for a request that is near its deadline
@@ -386,8 +388,12 @@ func (k *comparison) probe(on *Route) (a answer, address string, ok bool) {
 		if key != nil {
 			read.Key = *key
 		}
+		attempt := ctx
+		if backoff == MinBackoff && k.unexplained() {
+			attempt = clientv3.WithRequireLeader(ctx)
+		}
 		c.Sent()
-		resp, err := withoutLogin(ctx, on.kv.Range, read, grpc.WaitForReady(true), grpc.Peer(&from))
+		resp, err := withoutLogin(attempt, on.kv.Range, read, grpc.WaitForReady(true), grpc.Peer(&from))
 		if err = Error(err); err == nil || ctx.Err() == nil && !Classify(err).Transient {
 			if errors.Is(err, rpctypes.ErrPermissionDenied) {
 				c.readable.CompareAndSwap(key, nil)
@@ -402,13 +408,23 @@ func (k *comparison) probe(on *Route) (a answer, address string, ok bool) {
 			c.probed()
 			return a, address, true
 		}
-		if errors.Is(err, rpctypes.ErrLeaderChanged) {
+		switch {
+		case errors.Is(err, rpctypes.ErrLeaderChanged):
 			a.election = time.Now()
+		case errors.Is(err, rpctypes.ErrNoLeader):
+			c.Failed(err)
 		}
 		if syncutil.Sleep(k.over, backoff); k.over.Err() != nil {
 			return a, "", false
 		}
 	}
+}
+
+// unexplained reports whether all members have been silent for a long time, and none has said that
+// it has no etcd leader.
+func (k *comparison) unexplained() bool {
+	c, silence := k.router.conn, time.Since(k.began)
+	return silence >= stallTime && c.sinceProbed() >= silence && !errors.Is(c.LastErr(), rpctypes.ErrNoLeader)
 }
 
 // startProbe counts a probe as in flight until the returned function is called.

@@ -569,6 +569,19 @@ func TestResend_NotWithoutQuorum(t *testing.T) {
 	})
 }
 
+// The request itself waits inside etcd, and gets no error that would explain its timeout.
+func TestDo_NamesTheMissingLeader(t *testing.T) {
+	for _, endpoints := range []string{"0 1 2", "balancer"} {
+		withRig(t, endpoints, nil, func(t *testing.T, r *rig) {
+			r.write(1, time.Second)
+			for _, m := range r.cluster.Members() {
+				m.Isolate(true)
+			}
+			require.EqualError(t, r.read(5*time.Second), "timed out waiting for etcd (last attempt: etcdserver: no leader)", endpoints)
+		})
+	}
+}
+
 // New connections take so long that the first resend is still sent round-robin, and hangs too. Its
 // backoff must end as soon as the client has a better route.
 func TestResend_AsSoonAsThereIsABetterRoute(t *testing.T) {
