@@ -62,7 +62,8 @@ func TestRetryLogin(t *testing.T) {
 }
 
 // When many processes start together, every login is slow, and a duplicate would slow it down
-// further. A login that has reached a member which hangs must still be resent in time.
+// further. A login that has reached a member which hangs must still be resent in time. That takes a
+// pair of logins, which may both reach other members.
 func TestRetryLogin_ResendsOnEvidence(t *testing.T) {
 	for what, c := range map[string]struct {
 		timeout, login time.Duration
@@ -70,12 +71,12 @@ func TestRetryLogin_ResendsOnEvidence(t *testing.T) {
 		checked        int64 // passwords that the other members check
 	}{
 		"a slow login":                   {5 * time.Second, 4900 * time.Millisecond, -1, 1},
-		"the login's member hangs":       {5 * time.Second, 80 * time.Millisecond, 0, 1},
+		"the login's member hangs":       {5 * time.Second, 80 * time.Millisecond, 0, 2},
 		"another member hangs":           {5 * time.Second, 80 * time.Millisecond, 1, 1},
 		"it hangs, and logins are slow":  {5 * time.Second, 3 * time.Second, 0, 2},
 		"a slow login, with little time": {2 * time.Second, 1900 * time.Millisecond, -1, 1},
-		"it hangs, with little time":     {2 * time.Second, 600 * time.Millisecond, 0, 1},
-		"it hangs, with even less time":  {time.Second, 200 * time.Millisecond, 0, 1},
+		"it hangs, with little time":     {2 * time.Second, 600 * time.Millisecond, 0, 2},
+		"it hangs, with even less time":  {time.Second, 200 * time.Millisecond, 0, 2},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var requests, checked atomic.Int64

@@ -14,8 +14,8 @@ import (
 type Invoker func(ctx context.Context, method string, req, reply any, opts ...grpc.CallOption) error
 
 // LogIn sends the login that clientv3.New makes before any Conn exists. It retries and resends that
-// login as a Conn would. The etcd client can't open other connections yet, so a resend takes the
-// round-robin route too. ctx must have a deadline.
+// login as a Conn would. The etcd client can't open other connections yet, so a resend is a pair of
+// logins on the round-robin route. ctx must have a deadline.
 func LogIn(ctx context.Context, members int, invoke Invoker, req *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	c := NewConn(clientv3.NewCtxClient(context.Background()))
 	defer c.Close()

@@ -87,6 +87,15 @@ func (r *router) acquire() *Route {
 	return to
 }
 
+// hasBadMember reports whether the round-robin route leads to several members, of which one is
+// known to be bad.
+func (r *router) hasBadMember() bool {
+	several := r.conn.Members() > 1
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return several && r.roundRobin.outrun != nil
+}
+
 // spreadsLogins reports whether a login should take the round-robin route even if the current route
 // is pinned. That is so if the members that the client avoids are merely far away. All nearby
 // clients pin their routes to the same member, which would have to check every password.

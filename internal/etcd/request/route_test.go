@@ -701,3 +701,23 @@ func TestCompare_OnceForAllRequests(t *testing.T) {
 		require.EqualValues(t, 3, r.probes.Load())
 	})
 }
+
+// The login in clientv3.New has reached a slow member. Its resend must avoid that member, wherever
+// the round-robin order stands, because there may be no time for another.
+func TestLogIn_ResendAvoidsASlowMember(t *testing.T) {
+	for shift := range int64(3) {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+			defer cancel()
+			var turn atomic.Int64
+			_, err := LogIn(ctx, 3, func(ctx context.Context, _ string, _, _ any, _ ...grpc.CallOption) error {
+				n := turn.Add(1)
+				if n == 1 || (n+shift)%3 == 0 { // gRPC restarts the order whenever a member connects
+					<-ctx.Done()
+				}
+				return ctx.Err()
+			}, &pb.AuthenticateRequest{})
+			require.NoError(t, err, shift)
+		})
+	}
+}
