@@ -23,6 +23,8 @@ type streamLogins struct {
 	mu     sync.Mutex    // guards the fields below
 	last   time.Time     // when clientv3 last logged in
 	needed chan struct{} // closed by the next login; nil unless the auth token was rejected
+
+	discarded bool // clientv3 may have discarded the auth token of the last login
 }
 
 // LogsInPerStream reports whether each stream costs a login. That is the case if the etcd client
@@ -66,11 +68,11 @@ func withoutLogin[Request, Response any](ctx context.Context, send func(context.
 
 // rejected records that a login is needed, because etcd rejected the auth token of a request. sent
 // is when that request was sent. rejected does nothing unless the request was sent at least
-// [authTokenGrace] after the last login.
+// [authTokenGrace] after the last login, or that login's auth token may be gone.
 func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.needed != nil || sent.Sub(s.last) < authTokenGrace {
+	if s.needed != nil || sent.Sub(s.last) < authTokenGrace && !(s.discarded && sent.After(s.last)) {
 		return
 	}
 	s.needed = make(chan struct{})
@@ -78,6 +80,15 @@ func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 	if unused := c.Renewals.known(); c.Renewals.forget(unused) {
 		unused.value.Cancel()
 	}
+}
+
+// probeRejected records that etcd has rejected the auth token of a probe that was sent at the given
+// time. Probes don't wait for a login, and clientv3 3.5 discards its auth token after any rejection,
+// even if it has logged in since the request was sent.
+func (s *streamLogins) probeRejected(sent time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.discarded = s.discarded || s.last.After(sent)
 }
 
 // afterLogin wraps the send function for an etcd client without [ShareAuthToken]. Each attempt
@@ -130,7 +141,7 @@ func (t *authTokens) streamOpened() {
 func (s *streamLogins) loggedIn() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.last = time.Now()
+	s.last, s.discarded = time.Now(), false
 	if s.needed != nil {
 		close(s.needed)
 		s.needed = nil

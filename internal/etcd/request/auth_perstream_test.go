@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 )
 
@@ -173,5 +174,30 @@ func TestLogin_AvoidsABadMemberOnASharedClient(t *testing.T) {
 		network.Pause(2)
 		defer network.Resume(2, 0)
 		require.NoError(t, conn.read(2*time.Second))
+	})
+}
+
+// A probe carries the old auth token, and its rejection arrives after the login. clientv3 3.5 then
+// has no auth token, so requests must not wait out the grace period of that login.
+func TestStreamLogins_LateRejectionOfAProbe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newConn(t)
+		defer c.Close()
+		logins := &c.authTokens.perStream
+		c.Use(invokingKV{invoke: func(context.Context, string, any, any, ...grpc.CallOption) error {
+			time.Sleep(2 * ms)
+			return rpctypes.ErrGRPCInvalidAuthToken
+		}}, nil, nil)
+		c.router.compare(stallTime, 0, 0, true)
+		time.Sleep(ms)
+		logins.loggedIn()
+		time.Sleep(2 * ms)
+		logins.rejected(c, time.Now())
+		require.True(t, logins.isNeeded())
+
+		logins.loggedIn()
+		time.Sleep(ms)
+		logins.rejected(c, time.Now())
+		require.False(t, logins.isNeeded(), "the next login has its grace period")
 	})
 }

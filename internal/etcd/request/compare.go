@@ -398,6 +398,9 @@ func (k *comparison) probe(on *Route) (a answer, address string, ok bool) {
 			if errors.Is(err, rpctypes.ErrPermissionDenied) {
 				c.readable.CompareAndSwap(key, nil)
 			}
+			if AuthTokenRejected(err) {
+				c.authTokens.perStream.probeRejected(began)
+			}
 			if header := resp.GetHeader(); header != nil && c.Observe(header) == nil {
 				a.term = header.RaftTerm
 			}
