@@ -83,8 +83,8 @@ func (s *streamLogins) rejected(c *Conn, sent time.Time) {
 }
 
 // probeRejected records that etcd has rejected the auth token of a probe that was sent at the given
-// time. Probes don't wait for a login, and clientv3 3.5 discards its auth token after any rejection,
-// even if it has logged in since the request was sent.
+// time. Probes don't wait for a login, and clientv3 3.5 discards its auth token after any
+// rejection, even if it has logged in since the request was sent.
 func (s *streamLogins) probeRejected(sent time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -396,7 +396,8 @@ func TestDrain_ReturnsAfterTheLastProbe(t *testing.T) {
 	})
 }
 
-// If the first lease isn't granted, Verify never takes over the connections that were opened for it.
+// If the first lease isn't granted, Verify never takes over the connections that were opened for
+// it.
 func TestPredial_ClosesUnusedConnections(t *testing.T) {
 	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
 		unverified := NewConn(r.Etcd)
