@@ -635,6 +635,26 @@ func TestResend_BacksOffWithoutABetterRoute(t *testing.T) {
 	})
 }
 
+// etcd rejects both logins of a pair, and the retry reaches the hung member again. It is a single
+// login, so it doesn't wait as long as a pair would.
+func TestResend_SoonAfterARejectedPair(t *testing.T) {
+	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		r.delay[2].Store(int64(time.Hour))
+		r.write(3, time.Second)
+		var attempts atomic.Int64
+		result := do(loginLimit(t.Context(), time.Now().Add(2*time.Second), streamLogin), r.Conn, func(ctx context.Context) (struct{}, error) {
+			switch attempts.Add(1) {
+			case 1, 4:
+				<-ctx.Done()
+			case 2, 3:
+				return struct{}{}, rpctypes.ErrTooManyRequests
+			}
+			return struct{}{}, ctx.Err()
+		})
+		require.NoError(t, result.Err)
+	})
+}
+
 // A NAT has dropped the client's connections, but new ones get through.
 func TestRoute_DeadConnections(t *testing.T) {
 	for _, endpoints := range []string{"0 1 2", "balancer"} {
