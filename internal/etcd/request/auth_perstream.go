@@ -44,7 +44,7 @@ func call[Request, Response any](ctx context.Context, c *Conn, send func(context
 	sent := time.Now()
 	resp, err := withoutLogin(ctx, send, r, opts...)
 	if AuthTokenRejected(err) {
-		c.authTokens.perStream.rejected(c, sent)
+		c.authTokens.perStream.rejected(sent)
 	}
 	return resp, err
 }
@@ -69,17 +69,13 @@ func withoutLogin[Request, Response any](ctx context.Context, send func(context.
 // rejected records that a login is needed, because etcd rejected the auth token of a request. sent
 // is when that request was sent. rejected does nothing unless the request was sent at least
 // [authTokenGrace] after the last login, or that login's auth token may be gone.
-func (s *streamLogins) rejected(c *Conn, sent time.Time) {
+func (s *streamLogins) rejected(sent time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.needed != nil || sent.Sub(s.last) < authTokenGrace && !(s.discarded && sent.After(s.last)) {
 		return
 	}
 	s.needed = make(chan struct{})
-	// Discard any unclaimed stream, so that await opens a new one and thereby logs in.
-	if unused := c.Renewals.known(); c.Renewals.forget(unused) {
-		unused.value.Cancel()
-	}
 }
 
 // probeRejected records that etcd has rejected the auth token of a probe that was sent at the given
@@ -116,17 +112,26 @@ func (s *streamLogins) await(ctx context.Context, c *Conn) error {
 	s.mu.Lock()
 	needed := s.needed
 	s.mu.Unlock()
-	if needed == nil || !c.LogsInPerStream() {
+	if needed == nil {
 		return nil
 	}
 	until, cancel := syncutil.Until(ctx, needed, func() error { return nil })
 	defer cancel()
-	_, err := c.Renewals.get(until)
-	if syncutil.Closed(needed) {
-		c.recheck() // a member of another cluster rejects every auth token
-		return nil
+	for c.LogsInPerStream() {
+		unclaimed, err := c.Renewals.get(until)
+		if syncutil.Closed(needed) {
+			c.recheck() // a member of another cluster rejects every auth token
+			break
+		}
+		if err != nil {
+			return err
+		}
+		// This stream was opened before the rejection. Discard it, so that get opens another.
+		if c.Renewals.forget(unclaimed) {
+			unclaimed.value.Cancel()
+		}
 	}
-	return err
+	return nil
 }
 
 // streamOpened must be called after a stream is opened. If the etcd client lacks [ShareAuthToken],

@@ -23,7 +23,7 @@ func TestLogin_UnresponsiveEtcd(t *testing.T) {
 		conn := newUserConn(t, network)
 		cluster.Leader().Pause()
 		defer cluster.Leader().Resume(0)
-		conn.authTokens.perStream.rejected(conn, time.Now())
+		conn.authTokens.perStream.rejected(time.Now())
 		for range 100 {
 			start := time.Now()
 			r := Do(within(7*time.Second), conn, func(context.Context) (int, error) { t.Error("sent without an auth token"); return 0, nil })
@@ -192,12 +192,34 @@ func TestStreamLogins_LateRejectionOfAProbe(t *testing.T) {
 		time.Sleep(ms)
 		logins.loggedIn()
 		time.Sleep(2 * ms)
-		logins.rejected(c, time.Now())
+		logins.rejected(time.Now())
 		require.True(t, logins.isNeeded())
 
 		logins.loggedIn()
 		time.Sleep(ms)
-		logins.rejected(c, time.Now())
+		logins.rejected(time.Now())
 		require.False(t, logins.isNeeded(), "the next login has its grace period")
+	})
+}
+
+// etcd rejects the auth token after a stream has been opened, but before that stream is cached. The
+// stream must not pass for the new login, or the client would never log in again.
+func TestLogin_RejectedWhileAStreamOpens(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Second))
+		conn.Renewals.forget(conn.Renewals.known())
+		var reading sync.WaitGroup
+		_, err := conn.Renewals.sharedLogin.get(t.Context(), func(ctx context.Context) (*Stream[pb.Lease_LeaseKeepAliveClient], error) {
+			s, err := conn.Renewals.openNow(ctx, t.Context())
+			time.Sleep(authTokenGrace)
+			cluster.ExpireTokens()
+			reading.Go(func() { assert.NoError(t, conn.read(5*time.Second)) })
+			time.Sleep(100 * ms)
+			return s, err
+		})
+		require.NoError(t, err)
+		reading.Wait()
 	})
 }
