@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -635,24 +636,23 @@ func TestResend_BacksOffWithoutABetterRoute(t *testing.T) {
 	})
 }
 
-// etcd rejects both logins of a pair, and the retry reaches the hung member again. It is a single
-// login, so it doesn't wait as long as a pair would.
+// etcd rejects one or both logins of a pair, and every other attempt reaches the hung member. There
+// is exactly one retry. It is sent alone, so it doesn't wait as long as a pair before it is resent.
 func TestResend_SoonAfterARejectedPair(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
-		r.delay[2].Store(int64(time.Hour))
-		r.write(3, time.Second)
-		var attempts atomic.Int64
-		result := do(loginLimit(t.Context(), time.Now().Add(2*time.Second), streamLogin), r.Conn, func(ctx context.Context) (struct{}, error) {
-			switch attempts.Add(1) {
-			case 1, 4:
-				<-ctx.Done()
-			case 2, 3:
-				return struct{}{}, rpctypes.ErrTooManyRequests
-			}
-			return struct{}{}, ctx.Err()
+	for _, rejected := range [][]int64{{2}, {3}, {2, 3}} {
+		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			r.delay[2].Store(int64(time.Hour))
+			r.write(3, time.Second)
+			var attempts atomic.Int64
+			do(loginLimit(t.Context(), time.Now().Add(2*time.Second), streamLogin), r.Conn, func(ctx context.Context) (struct{}, error) {
+				if slices.Contains(rejected, attempts.Add(1)) {
+					return struct{}{}, rpctypes.ErrTooManyRequests
+				}
+				return never[struct{}](ctx)
+			})
+			require.EqualValues(t, 6, attempts.Load(), "the login, a pair, a retry and a pair; rejected: %v", rejected)
 		})
-		require.NoError(t, result.Err)
-	})
+	}
 }
 
 // A NAT has dropped the client's connections, but new ones get through.
