@@ -45,6 +45,10 @@ type rotation struct {
 	timeout  time.Duration // limits each call to get
 	initial  login
 	accepted atomic.Pointer[login] // the last credentials that etcd accepted; nil until then
+
+	// untested holds newer credentials that etcd has neither accepted nor rejected, or nil. A login
+	// that is resent starts with them, so that it takes one request and can avoid a hung member.
+	untested atomic.Pointer[login]
 }
 
 type login struct{ user, password string }
@@ -73,10 +77,13 @@ func (r *rotation) intercept(ctx context.Context, method string, req, reply any,
 		if err == nil {
 			r.accepted.Store(&with)
 		}
-		return errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed), err
+		if rejected = errors.Is(rpctypes.Error(err), rpctypes.ErrAuthFailed); rejected || err == nil {
+			r.untested.Store(nil)
+		}
+		return rejected, err
 	}
 	accepted := r.accepted.Load()
-	last := *cmp.Or(accepted, &r.initial)
+	last := *cmp.Or(r.untested.Load(), accepted, &r.initial)
 	rejected, err := logIn(last)
 	if !rejected {
 		return err
@@ -86,6 +93,7 @@ func (r *rotation) intercept(ctx context.Context, method string, req, reply any,
 	case fetchErr != nil:
 		err = fmt.Errorf("%w; %w", rpctypes.ErrAuthFailed, fetchErr)
 	case next != last:
+		r.untested.Store(&next)
 		rejected, err = logIn(next)
 	}
 	if rejected && accepted != nil { // r.get may return a new password soon
