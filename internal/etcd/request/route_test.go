@@ -337,13 +337,34 @@ func TestRoute_ForgetsTheBadMemberWhenUnpinned(t *testing.T) {
 }
 
 // resendsLogin reports whether there is a reason to resend a login that was sent on the round-robin
-// route, the given time ago.
+// route, the given time ago. It assumes that some member has just responded to a probe.
 func (r *rig) resendsLogin(age time.Duration) bool {
-	e := Expectation{On: r.router.roundRobin, Sent: time.Now().Add(-age), Deadline: time.Now().Add(time.Minute), Overdue: time.Hour, login: true}
-	w := r.Expect(e, func(bool) {})
-	defer w.Stop()
+	e := Expectation{On: r.router.roundRobin, Sent: time.Now().Add(-age), Deadline: time.Now().Add(time.Minute), login: true}
+	w := &Watchdog{conn: r.Conn, e: e}
+	r.probed()
 	at, _, _ := w.evidence(time.Now())
 	return at.Before(e.Deadline)
+}
+
+// One member was silent while the others responded, but a burst of logins has since silenced those
+// too. More logins would only prolong the burst.
+func TestResend_NoLoginWhileEveryMemberIsBusy(t *testing.T) {
+	for busy, want := range map[time.Duration]int64{0: 3, 3 * time.Second: 1} {
+		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			r.delay[2].Store(int64(time.Hour))
+			r.write(3, time.Second)
+			r.delay[0].Store(int64(busy))
+			r.delay[1].Store(int64(busy))
+			var logins atomic.Int64
+			result := do(loginLimit(t.Context(), time.Now().Add(time.Minute), streamLogin), r.Conn, func(ctx context.Context) (struct{}, error) {
+				logins.Add(1)
+				syncutil.Sleep(ctx, 2*time.Second)
+				return struct{}{}, ctx.Err()
+			})
+			require.NoError(t, result.Err)
+			require.Equal(t, want, logins.Load(), "logins while the other members take %v", busy)
+		})
+	}
 }
 
 // A partitioned member rejects logins, so a pending login has reached another member and is merely

@@ -170,6 +170,11 @@ func (w *Watchdog) evidence(now time.Time) (resendAt time.Time, backstop bool, c
 		}
 	}
 	r.mu.Unlock()
+	// A burst of logins silences every member, including those that responded just before it. A
+	// login is therefore resent only if a member has responded well after the login was sent.
+	if e.login && c.sinceProbed() > time.Since(e.Sent)-e.Overdue/2 {
+		silentSince = time.Time{}
+	}
 
 	switch {
 	case replaced && e.On.pinned(), found.showsElection(e):
