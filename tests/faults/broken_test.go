@@ -40,6 +40,8 @@ func TestRules(t *testing.T) {
 		"an unexplained loss":                   {[]record{first, with(call(a, ended, 6, 0, "", 10), lost)}, changes[:1], nil, "without a reason"},
 		"two holders, one of which is killed":   {[]record{killed, second}, changes, []fault{{kill, 0, at(6), at(7)}}, "not linearizable"},
 		"a kill soon after another fault":       {[]record{killed, second}, changes, []fault{{"stopped", 0, at(1.5), at(5.9)}, {kill, 0, at(6), at(7)}}, ""},
+		"a kill during Unlock":                  {[]record{killed, call(killed.by, unlocks, 2, 0, "", 10), second}, changes, []fault{{kill, 0, at(6), at(7)}}, ""},
+		"two holders before that Unlock":        {[]record{killed, call(killed.by, unlocks, 4, 0, "", 10), second}, changes, []fault{{kill, 0, at(6), at(7)}}, "not linearizable"},
 		"a token that etcd never had":           {[]record{first, released}, nil, nil, "etcd never had that"},
 		"a holder without a record":             {[]record{call(b, read, 0, 1, "a", 0)}, changes[:1], nil, ""},
 		"a late return":                         {[]record{with(first, func(r *record) { r.Limit = at(0.4) }), released}, changes[:1], nil, "after its limit"},

@@ -175,6 +175,8 @@ func (h *history) holds(name string, records []record) (holds []hold) {
 				if at.over[0] == r.From {
 					at.over[0] = h.heldUntil(r.by, r.From)
 				}
+			case r.Kind == unlocks && r.Token == at.token:
+				at.over[0] = r.From
 			case r.Kind == ended && r.Token == at.token:
 				at.over[0] = r.From
 				if r.Err == "" {
