@@ -118,7 +118,7 @@ func (k *comparison) run() (tolerance time.Duration) {
 	r.mu.Lock()
 	previous := r.found.last
 	r.mu.Unlock()
-	k.all = k.ask(r.roundRobin, c.Members())
+	k.all = k.ask(r.roundRobin, c.Members()+r.shuffle())
 	k.own = k.all
 	if current := r.acquire(); current.pinned() {
 		k.own = k.ask(current, 1)

@@ -2,6 +2,7 @@ package request
 
 import (
 	"errors"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -105,6 +106,16 @@ func (r *router) spreadsLogins() bool {
 	defer r.mu.Unlock()
 	round := r.roundRobin.outrun
 	return round != nil && round.silent == 0 && round.took <= usual
+}
+
+// shuffle returns how many extra probes a comparison should send, to leave the round-robin route at
+// a random member. Clients that avoid the same distant member all left that route at the same point
+// in its order. Without [ShareAuthToken], their next logins would therefore reach a single member.
+func (r *router) shuffle() int {
+	if !r.conn.LogsInPerStream() || !r.spreadsLogins() {
+		return 0
+	}
+	return rand.IntN(r.conn.Members())
 }
 
 // release undoes [router.acquire].

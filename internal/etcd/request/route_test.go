@@ -407,6 +407,28 @@ func TestRoute_SpreadsLogins(t *testing.T) {
 	}
 }
 
+// A client that logs in for each stream can't choose the member that checks its password. It leaves
+// the round-robin route at a random member instead. No other client pays for the extra probes.
+func TestRoute_ShufflesTheNextLogin(t *testing.T) {
+	for user, want := range map[string][]int64{"": {3}, "plain": {3, 4, 5}} {
+		withRig(t, "0 1 2", func(r *rig) { r.delay[2].Store(int64(300 * ms)) }, func(t *testing.T, r *rig) {
+			r.Etcd.Username = user
+			r.write(6, 5*time.Second)
+			time.Sleep(3 * time.Second)
+			require.NotEmpty(t, r.pinnedTo())
+			var sizes []int64
+			for range 100 {
+				r.probes.Store(0)
+				r.router.compare(stallTime, 0, 0, true)
+				time.Sleep(time.Second)
+				sizes = append(sizes, r.probes.Load()-1) // one probe takes the pinned route
+			}
+			require.Subset(t, sizes, want, user)
+			require.Equal(t, user == "", !slices.Contains(sizes, 4), user)
+		})
+	}
+}
+
 // Closing waits for the last probe, and no longer.
 func TestDrain_ReturnsAfterTheLastProbe(t *testing.T) {
 	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
