@@ -129,9 +129,14 @@ func (r *responseTracker) hasResponded() bool {
 // the cluster has recently been slow. It is capped at a quarter of the time until the deadline, but
 // is never less than minOverdue or two round trips.
 //
+// Those two round trips count as at most half of the client's timeout. If etcd has been stalling
+// ever since the client started, the estimate is far too high. No request would become overdue
+// before it timed out, so the client wouldn't notice that the member of a pinned route has hung.
+//
 // overdue ignores the moving average. One slow member would inflate the average until the requests
 // that reach that member were no longer overdue.
-func (r *responseTracker) overdue(left time.Duration) time.Duration {
+func (c *Conn) overdue(left time.Duration) time.Duration {
+	r := &c.responseTracker
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	usual := connectTime
@@ -139,7 +144,11 @@ func (r *responseTracker) overdue(left time.Duration) time.Duration {
 		// A comparison would tolerate a member that is only slightly farther away than the others.
 		usual = max(4*r.fastest, min(2*r.farthest, minTolerance))
 	}
-	return max(minOverdue, 2*r.fastest, min(max(usual, r.decayed()), left/4))
+	roundTrips := 2 * r.fastest
+	if c.Timeout > 0 {
+		roundTrips = min(roundTrips, c.Timeout/2)
+	}
+	return max(minOverdue, roundTrips, min(max(usual, r.decayed()), left/4))
 }
 
 // tolerate records how long a request or a probe took although no member was at fault. For a while,

@@ -80,7 +80,7 @@ func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*test
 		require.NoError(t, err)
 		defer etcd.Close()
 		r.Conn = NewConn(etcd)
-		r.TTL, r.Log = 15*time.Second, slog.New(slog.NewTextHandler(&r.log, nil))
+		r.TTL, r.Timeout, r.Log = 15*time.Second, 5*time.Second, slog.New(slog.NewTextHandler(&r.log, nil))
 		defer func() {
 			r.Close()
 			synctest.Wait()
@@ -238,6 +238,38 @@ func TestRoute_MemberHangsAfterAnOverload(t *testing.T) {
 		time.Sleep(maxLeeway)
 		r.cluster.Members()[2].Pause()
 		require.Less(t, r.write(3, 5*time.Second), 2*maxPatience+20*ms)
+	})
+}
+
+// The client's only measurement of the round trip is more than half of its timeout, and all of its
+// requests go to the member that hangs.
+func TestRoute_MemberHangsAfterAStalledStart(t *testing.T) {
+	setDelay := func(r *rig, d time.Duration) {
+		for i := range r.delay {
+			r.delay[i].Store(int64(d))
+		}
+	}
+	stall := func(r *rig) { setDelay(r, 3*time.Second) }
+	recovered := func(r *rig) {
+		setDelay(r, 0)
+		time.Sleep(time.Minute) // the patience decays, but the estimate doesn't
+	}
+	t.Run("pinned", func(t *testing.T) {
+		withRig(t, "0 1 2", stall, func(t *testing.T, r *rig) {
+			recovered(r)
+			r.cluster.Members()[2].Lag(true)
+			require.False(t, r.router.allRespond())
+			time.Sleep(minRecheck + time.Second) // the next recheck is too late to help
+			r.delay[r.pinnedTo()[0]-'0'].Store(int64(time.Hour))
+			require.Less(t, r.write(3, r.Timeout), r.Timeout/2+2*minTolerance)
+		})
+	})
+	t.Run("load balancer", func(t *testing.T) {
+		withRig(t, "balancer", stall, func(t *testing.T, r *rig) {
+			recovered(r)
+			r.delay[1].Store(int64(time.Hour)) // the first connection leads to this member
+			require.Less(t, r.write(3, r.Timeout), r.Timeout/2+stallTime)
+		})
 	})
 }
 
