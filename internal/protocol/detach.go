@@ -154,21 +154,35 @@ func (c *Client) Extend(outer context.Context, name string, token int64) (until 
 	ctx, cancel := c.during(outer)
 	defer cancel()
 	limit, began := c.etcd.Within(ctx), time.Now()
-	lock, _, err := c.etcd.Read(limit, name)
+	lease, err := c.detachedLease(limit, name, token)
 	if err != nil {
 		return time.Time{}, err
 	}
-	if err := checkDetached(lock, token); err != nil {
-		return time.Time{}, err
-	}
-	trusted, err := c.etcd.Renew(limit, lock.Lease)
+	trusted, err := c.etcd.Renew(limit, lease)
 	switch {
 	case errors.Is(err, rpctypes.ErrLeaseNotFound):
 		return time.Time{}, errGone
 	case err != nil:
 		return time.Time{}, err
 	}
+	// A successful keepalive doesn't prove that the key still exists. The lease may have expired
+	// since the read, and a late duplicate of its grant may have recreated it.
+	if _, err := c.detachedLease(limit, name, token); err != nil {
+		return time.Time{}, err
+	}
 	return began.Add(trusted), nil
+}
+
+// detachedLease reads a lock, and returns its lease if it is detached and has this token.
+func (c *Client) detachedLease(limit etcd.Limit, name string, token int64) (lease int64, err error) {
+	lock, _, err := c.etcd.Read(limit, name)
+	if err != nil {
+		return 0, err
+	}
+	if err := checkDetached(lock, token); err != nil {
+		return 0, err
+	}
+	return lock.Lease, nil
 }
 
 // Release releases a detached lock. If a client is waiting, Release hands the lock to it first, so

@@ -43,7 +43,7 @@ func TestDetach_Requests(t *testing.T) {
 		require.Equal(t, []string{"TxnRequest", "LeaseGrantRequest", "TxnRequest"}, sent())
 		_, err := a.Extend(t.Context(), "lock", token)
 		require.NoError(t, err)
-		require.Equal(t, []string{"TxnRequest", "LeaseKeepAliveRequest"}, sent())
+		require.Equal(t, []string{"TxnRequest", "LeaseKeepAliveRequest", "TxnRequest"}, sent())
 		require.NoError(t, a.Release(t.Context(), "lock", token))
 		require.Equal(t, []string{"TxnRequest", "LeaseRevokeRequest"}, sent())
 		require.Equal(t, []string{"put lock=a", "put lock=a", "delete lock"}, etcd.takeCommits())
@@ -242,6 +242,23 @@ func TestExtend_CountsFromTheCall(t *testing.T) {
 		until, err := a.Extend(t.Context(), "lock", token)
 		require.NoError(t, err)
 		require.Equal(t, 54*time.Minute, until.Sub(began))
+	})
+}
+
+// A duplicate of the grant that was stuck on a paused member recreates the lease after it has
+// expired. The keepalive then succeeds, although the key is gone.
+func TestExtend_LeaseIsGrantedAgain(t *testing.T) {
+	run(t, func(t *testing.T, etcd *server) {
+		a := etcd.newClientAt("a", soon)
+		token := a.mustDetach("lock")
+		lease := etcd.get("lock").Lease
+		result := inBackground(func() error { _, err := a.Extend(t.Context(), "lock", token); return err })
+		time.Sleep(3 * soon / 2) // etcd has responded to the read, and has yet to get the keepalive
+		_, err := etcd.Leader().LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease})
+		require.NoError(t, err)
+		_, err = etcd.Leader().LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: 3600})
+		require.NoError(t, err)
+		require.ErrorIs(t, <-result, holds.ErrLost)
 	})
 }
 
