@@ -273,6 +273,22 @@ func TestRoute_MemberHangsAfterAStalledStart(t *testing.T) {
 	})
 }
 
+// A request starts no comparison while a login may be holding it up, but does so soon afterward.
+func TestRoute_MemberHangsDuringALogin(t *testing.T) {
+	for _, login := range []time.Duration{90 * ms, 450 * ms} {
+		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			r.write(3, r.Timeout)
+			r.delay[2].Store(int64(time.Hour))
+			go r.authTokens.shared.get(t.Context(), func(context.Context) (*pb.AuthenticateResponse, error) {
+				time.Sleep(login)
+				return &pb.AuthenticateResponse{}, nil
+			})
+			synctest.Wait()
+			require.Less(t, r.write(3, r.Timeout), (login+minOverdue)*5/4+minOverdue+minTolerance, login)
+		})
+	}
+}
+
 func TestRoute_AvoidsABadMemberUntilItRecovers(t *testing.T) {
 	for what, set := range map[string]func(r *rig, bad bool){
 		"partitioned": func(r *rig, bad bool) { r.cluster.Members()[2].Isolate(bad) },

@@ -128,7 +128,7 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 				age = 0
 			}
 			if w.awaitsLogin(now.Add(-c.Delay())) { // the login has its own Watchdog
-				typical = false
+				typical, askAt = false, now.Add(max(minOverdue, min(age/4, hurry, maxAskInterval)))
 			} else if wait := c.router.compare(hurry, age, term, urgent); wait > 0 {
 				askAt = now.Add(wait)
 			} else {
