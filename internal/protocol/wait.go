@@ -3,6 +3,7 @@ package protocol
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -15,30 +16,53 @@ import (
 // any. If the call succeeds, that obstacle is a past one; see [holds.Obstacle].
 func (c *Client) LockWait(outer context.Context, name, value string, quit <-chan bool) (*holds.Hold, holds.Obstacle, error) {
 	h, obstacle, err := c.await(c.etcd.Patiently(outer), name, c.names.Join(name, holds.Want{Value: value}, quit))
-	return h, c.withHolder(outer, obstacle, func(limit etcd.Limit) string {
-		kv, _, _ := c.etcd.Read(limit, name)
-		return string(keys.OrZero(kv).Value)
-	}), err
+	if err != nil {
+		obstacle = c.wrapUp(outer, obstacle, err, func(limit etcd.Limit) string {
+			kv, _, _ := c.etcd.Read(limit, name)
+			return string(keys.OrZero(kv).Value)
+		}, name)
+	}
+	return h, obstacle, err
 }
 
-// holderTimeout limits the extra read that finds out who holds the lock after a wait has timed out.
-const holderTimeout = 250 * time.Millisecond
+// maxWrapUp limits how long a failed wait may take to look up the holder and leave the queue.
+const maxWrapUp = 250 * time.Millisecond
 
-// withHolder refreshes o.Holder if it may be stale because the client wasn't watching the holder's
-// key. It calls the read function for the current holder, and keeps the old value if that returns
-// "".
+// wrapUp does two things before a wait returns the error err. It skips both if etcd is
+// unresponsive, or if the caller canceled the wait and so wants to return now.
 //
-// After a timeout, the extra round trip is worthwhile, because the error is shown to someone who
-// wants to know who holds the lock. withHolder skips the read if the caller canceled the wait,
-// because that caller wants to return now. It also skips the read if o.Err shows that etcd is
-// failing.
-func (c *Client) withHolder(outer context.Context, o holds.Obstacle, read func(etcd.Limit) string) holds.Obstacle {
-	if o.Taken && o.Behind && o.Err == nil && outer.Err() != context.Canceled {
-		ctx, cancel := context.WithTimeout(c.open, holderTimeout) // not extended by a process pause
-		defer cancel()
-		o.Holder = cmp.Or(read(c.etcd.Within(ctx)), o.Holder)
+// First, it refreshes o.Holder if that may be stale, because the error is shown to someone who
+// wants to know who holds the lock. The holder function reads the current value, and returns "" if
+// it can't. That function is nil for a semaphore.
+//
+// Second, it waits for the client to withdraw from the given names. Many programs exit on an error
+// without closing the client, and a queue entry or a door that they left behind would block the
+// lock until their lease expired.
+func (c *Client) wrapUp(outer context.Context, o holds.Obstacle, err error, holder func(etcd.Limit) string, names ...string) holds.Obstacle {
+	if outer.Err() == context.Canceled || errors.Is(err, etcd.ErrNoAnswer) || !c.responding(o) {
+		return o
+	}
+	ctx, cancel := context.WithTimeout(c.open, maxWrapUp) // not extended by a process pause
+	defer cancel()
+	if o.Taken && o.Behind && holder != nil {
+		o.Holder = cmp.Or(holder(c.etcd.Within(ctx)), o.Holder)
+	}
+	for _, name := range names {
+		select {
+		case <-c.names.Withdrawn(name):
+		case <-ctx.Done():
+		}
 	}
 	return o
+}
+
+// responding reports whether etcd seems to be responding at the end of a wait that ran into o. A
+// client that is blocked by another holder sends few requests, so it expects longer silences.
+func (c *Client) responding(o holds.Obstacle) bool {
+	if o.Taken {
+		return c.LastErr() == nil && c.etcd.SinceResponse() < maxSilence
+	}
+	return !c.Unresponsive(time.Time{})
 }
 
 // blame decides whether a failed wait should be reported as blocked by another holder, although

@@ -1,0 +1,27 @@
+package holds
+
+// Withdrawn returns a channel that is closed once the client has undone what it did for name's
+// waiters, after they have all left: it has deleted its queue entry, and released any lock that it
+// got too late. If the name is held, or has a waiter again, there is nothing to undo.
+func (t *Table) Withdrawn(name string) <-chan struct{} {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	done := t.withdrawing[name]
+	if done == nil {
+		done = make(chan struct{})
+		t.withdrawing[name] = done
+	}
+	if r := t.records[name]; r == nil || r.state == Held {
+		t.endWithdrawalLocked(name)
+	} else {
+		t.passOnLocked(name, r)
+	}
+	return done
+}
+
+func (t *Table) endWithdrawalLocked(name string) {
+	if done := t.withdrawing[name]; done != nil {
+		close(done)
+		delete(t.withdrawing, name)
+	}
+}
