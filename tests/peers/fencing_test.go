@@ -1,93 +1,213 @@
 package main
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"os"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// A recipe is the SQL with which a holder reads a balance and writes a new one.
-type recipe struct{ read, write string }
+// A recipe is the SQL with which a holder deposits money. The holder claims the account, reads the
+// balance, writes a new one in a transaction, and commits.
+type recipe struct {
+	claim string   // returns the account's balance, or no row to a stale holder
+	read  string   // returns the balance, if it is in another row
+	write []string // the transaction, which is rolled back if a statement affects no rows
+}
 
-// interleavings lists every order of the read and the write of two holders. A is the stale holder,
-// which may be paused at any step, and B acquires the lock after A has lost it.
-var interleavings = []string{"AABB", "ABAB", "ABBA", "BAAB", "BABA", "BBAA"}
-
-// The statements in the guide lose no accepted deposit, wherever the stale holder is paused.
+// The statements in the guide lose no accepted deposit, wherever the stale holder is paused,
+// whereas the obvious alternatives do.
 func TestFencing(t *testing.T) {
-	db := connectPostgres(t)
+	const (
+		account     = "INSERT INTO accounts VALUES (7)"
+		readSavings = "SELECT balance FROM savings WHERE id = :id"
+		setSavings  = "UPDATE savings SET balance = :balance WHERE id = :id"
+	)
+	claim, write := guideStatements(t)
+	url := startPostgres(t)
+	db, a, b := connect(t, url), connect(t, url), connect(t, url)
 	stale, current := fencingTokens(t)
-	lostIn := func(r recipe) (lost []string) {
-		for _, order := range interleavings {
-			_, err := db.Exec(t.Context(), `DROP TABLE IF EXISTS accounts;
-				CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL, token bigint NOT NULL DEFAULT 0);
-				INSERT INTO accounts VALUES (7, 0)`)
-			require.NoError(t, err)
-			holders := map[rune]*deposit{'A': {amount: 100, token: stale}, 'B': {amount: 10, token: current}}
-			for _, holder := range order {
-				holders[holder].step(t, db, r)
-			}
-			require.NotZero(t, holders['B'].accepted, "%s: the current holder was rejected", order)
-			var balance int64
-			require.NoError(t, db.QueryRow(t.Context(), "SELECT balance FROM accounts").Scan(&balance))
-			if balance != holders['A'].accepted+holders['B'].accepted {
-				lost = append(lost, order)
-			}
-		}
-		return lost
-	}
-	require.Empty(t, lostIn(guideRecipe(t)))
+	_, err := db.Exec(t.Context(), `
+		CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL DEFAULT 0, token bigint NOT NULL DEFAULT 0);
+		CREATE TABLE savings (id int PRIMARY KEY, balance bigint NOT NULL DEFAULT 0)`)
+	require.NoError(t, err)
 
-	withoutClaim := recipe{
-		read:  "SELECT balance FROM accounts WHERE id = :id",
-		write: "UPDATE accounts SET balance = :balance, token = :token WHERE id = :id AND token <= :token",
+	for name, c := range map[string]struct {
+		recipe
+		setup string
+		safe  bool
+	}{
+		"existing row":                       {recipe{claim, "", []string{write}}, account, true},
+		"missing row":                        {recipe{claim, "", []string{write}}, "", true},
+		"other row after the checked write":  {recipe{claim, readSavings, []string{write, setSavings}}, account, true},
+		"other row before the checked write": {recipe{claim, readSavings, []string{setSavings, write}}, account, true},
+
+		"no claim": {recipe{
+			claim: "SELECT balance FROM accounts WHERE id = :id",
+			write: []string{"UPDATE accounts SET balance = :balance, token = :token WHERE id = :id AND token <= :token"},
+		}, account, false},
+		"missing row created by the write": {recipe{
+			claim: `WITH claimed AS (UPDATE accounts SET token = :token WHERE id = :id AND token <= :token RETURNING balance)
+				SELECT balance FROM claimed UNION ALL SELECT 0 WHERE NOT EXISTS (SELECT FROM accounts WHERE id = :id)`,
+			write: []string{`INSERT INTO accounts VALUES (:id, :balance, :token)
+				ON CONFLICT (id) DO UPDATE SET balance = :balance, token = :token WHERE accounts.token <= :token`},
+		}, "", false},
+		"other row guarded by a subquery": {recipe{claim, readSavings, []string{
+			setSavings + " AND EXISTS (SELECT FROM accounts WHERE id = :id AND token = :token)",
+		}}, account, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var lost []string
+			steps := len(new(deposit).steps(t.Context(), c.recipe))
+			for _, order := range interleavings(steps, steps) {
+				_, err := db.Exec(t.Context(), "DELETE FROM accounts; DELETE FROM savings; INSERT INTO savings VALUES (7);"+c.setup)
+				require.NoError(t, err)
+				first, second := &deposit{db: a, amount: 100, token: stale}, &deposit{db: b, amount: 10, token: current}
+				runInOrder(t, db, c.recipe, order, first, second)
+				require.NotZero(t, second.accepted, "%s: the current holder was rejected", order)
+
+				var balance int64
+				query := cmp.Or(c.read, "SELECT balance FROM accounts WHERE id = :id")
+				require.NoError(t, db.QueryRow(t.Context(), named(query), first.args()).Scan(&balance))
+				if balance != first.accepted+second.accepted {
+					lost = append(lost, order)
+				}
+			}
+			t.Logf("%d of %d orders lose an update: %v", len(lost), len(interleavings(steps, steps)), lost)
+			require.Equal(t, c.safe, len(lost) == 0, "whether the recipe is safe")
+		})
 	}
-	require.Equal(t, []string{"ABAB", "BAAB"}, lostIn(withoutClaim), "checking the token only on writes must lose updates")
+}
+
+// interleavings returns every order of a steps of holder A and b steps of holder B. A is the stale
+// holder, which may be paused at any step, and B acquires the lock after A has lost it.
+func interleavings(a, b int) (orders []string) {
+	if a == 0 || b == 0 {
+		return []string{strings.Repeat("A", a) + strings.Repeat("B", b)}
+	}
+	for _, rest := range interleavings(a-1, b) {
+		orders = append(orders, "A"+rest)
+	}
+	for _, rest := range interleavings(a, b-1) {
+		orders = append(orders, "B"+rest)
+	}
+	return orders
+}
+
+// runInOrder starts the steps of deposits A and B in the given order. A step that blocks on a row
+// lock stays in flight while the other deposit continues.
+func runInOrder(t *testing.T, db *pgx.Conn, r recipe, order string, deposits ...*deposit) {
+	var holders sync.WaitGroup
+	defer holders.Wait()
+	var turns [2]chan struct{}
+	var pending [2]atomic.Int64 // steps that have had their turn but haven't finished
+	for i, d := range deposits {
+		turns[i] = make(chan struct{}, len(order))
+		defer close(turns[i])
+		holders.Go(func() {
+			for _, step := range d.steps(t.Context(), r) {
+				<-turns[i]
+				if !d.fenced {
+					assert.NoError(t, step(), order)
+				}
+				pending[i].Add(-1)
+			}
+		})
+	}
+	// stopped reports whether deposit i is idle, and the other one is idle or blocked by it.
+	stopped := func(i int) (ok bool) {
+		if pending[i].Load() > 0 {
+			return false
+		}
+		if ok = pending[1-i].Load() == 0; !ok {
+			const blocked = "SELECT cardinality(pg_blocking_pids($1)) > 0"
+			require.NoError(t, db.QueryRow(t.Context(), blocked, deposits[1-i].db.PgConn().PID()).Scan(&ok))
+		}
+		return ok
+	}
+	for _, holder := range order {
+		pending[holder-'A'].Add(1)
+		turns[holder-'A'] <- struct{}{}
+		for !stopped(0) && !stopped(1) {
+			runtime.Gosched()
+		}
+	}
 }
 
 // A deposit is one holder's read-modify-write.
 type deposit struct {
+	db            *pgx.Conn
 	amount, token int64
 
-	steps    int
-	fenced   bool  // the read returned no row
+	fenced   bool  // a statement affected no rows
 	balance  int64 // as read
-	accepted int64 // amount, once the write has updated the row
+	accepted int64 // amount, once the transaction has committed
 }
 
-// step runs the deposit's next statement.
-func (d *deposit) step(t *testing.T, db *pgx.Conn, r recipe) {
-	args := pgx.NamedArgs{"id": 7, "token": d.token, "balance": d.balance + d.amount}
-	named := strings.NewReplacer(":", "@")
-	switch d.steps++; {
-	case d.steps == 1:
-		err := db.QueryRow(t.Context(), named.Replace(r.read), args).Scan(&d.balance)
-		if d.fenced = errors.Is(err, pgx.ErrNoRows); !d.fenced {
-			require.NoError(t, err)
+// steps returns the deposit's steps, between which its holder may be paused.
+func (d *deposit) steps(ctx context.Context, r recipe) []func() error {
+	read := func(query string) func() error {
+		return func() error {
+			err := d.db.QueryRow(ctx, named(query), d.args()).Scan(&d.balance)
+			if d.fenced = errors.Is(err, pgx.ErrNoRows); d.fenced {
+				return nil
+			}
+			return err
 		}
-	case !d.fenced:
-		result, err := db.Exec(t.Context(), named.Replace(r.write), args)
-		require.NoError(t, err)
-		d.accepted = result.RowsAffected() * d.amount
 	}
+	steps := []func() error{read(r.claim)}
+	if r.read != "" {
+		steps = append(steps, read(r.read))
+	}
+	var tx pgx.Tx
+	write := func() (err error) {
+		if tx, err = d.db.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}); err != nil {
+			d.fenced = true
+			return err
+		}
+		for _, statement := range r.write {
+			result, err := tx.Exec(ctx, named(statement), d.args())
+			if d.fenced = result.RowsAffected() == 0; d.fenced {
+				return errors.Join(err, tx.Rollback(ctx))
+			}
+		}
+		return nil
+	}
+	commit := func() error {
+		d.accepted = d.amount
+		return tx.Commit(ctx)
+	}
+	return append(steps, write, commit)
 }
 
-// guideRecipe returns the statements in the guide's section on fencing.
-func guideRecipe(t *testing.T) recipe {
+func (d *deposit) args() pgx.NamedArgs {
+	return pgx.NamedArgs{"id": 7, "token": d.token, "balance": d.balance + d.amount}
+}
+
+// named converts the guide's placeholders to pgx's.
+func named(statement string) string { return strings.ReplaceAll(statement, ":", "@") }
+
+// guideStatements returns the statements in the guide's section on fencing.
+func guideStatements(t *testing.T) (claim, write string) {
 	guide, err := os.ReadFile(filepath.Join("..", "..", "docs", "guide.md"))
 	require.NoError(t, err)
-	statements := regexp.MustCompile(`(?m)^(UPDATE|SELECT) .*$`).FindAllString(string(guide), -1)
-	require.Len(t, statements, 2)
-	return recipe{statements[0], statements[1]}
+	blocks := regexp.MustCompile("(?ms)^```text\n((?:INSERT|UPDATE|SELECT) .*?)^```$").FindAllStringSubmatch(string(guide), -1)
+	require.Len(t, blocks, 2)
+	return blocks[0][1], blocks[1][1]
 }
 
 // fencingTokens returns the tokens of a holder whose lease has expired, and of the next holder.
@@ -101,8 +221,9 @@ func fencingTokens(t *testing.T) (stale, current int64) {
 	return a.Token, b.Token
 }
 
-// connectPostgres starts a server, or skips the test if PostgreSQL is not installed.
-func connectPostgres(t *testing.T) *pgx.Conn {
+// startPostgres starts a server and returns its URL, or skips the test if PostgreSQL is not
+// installed.
+func startPostgres(t *testing.T) string {
 	debian, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
 	t.Setenv("PATH", strings.Join(append([]string{os.Getenv("PATH")}, debian...), string(filepath.ListSeparator)))
 	if !installed("postgres") || !installed("initdb") {
@@ -112,7 +233,11 @@ func connectPostgres(t *testing.T) *pgx.Conn {
 	t.Cleanup(func() { require.NoError(t, s.stop()) })
 	postgres, err := s.startPostgres(t.Context())
 	require.NoError(t, err)
-	db, err := pgx.Connect(t.Context(), postgres.Addrs[0])
+	return postgres.Addrs[0] + "?synchronous_commit=off"
+}
+
+func connect(t *testing.T, url string) *pgx.Conn {
+	db, err := pgx.Connect(t.Context(), url)
 	require.NoError(t, err)
 	t.Cleanup(func() { db.PgConn().Conn().Close() })
 	return db
