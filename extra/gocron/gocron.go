@@ -5,8 +5,9 @@
 // [NewLocker] locks each job separately, which spreads the jobs across replicas but can run a job
 // more than once per tick.
 //
-// Neither catches up on runs that were missed during a failover or an etcd outage. If a job must
-// not be skipped, use [locker.Client.Schedule] instead of gocron.
+// Neither catches up on runs that were missed during a failover or an etcd outage, and neither
+// cancels a running job when its lock is lost. If runs must not be skipped or overlap, use
+// [locker.Client.Schedule] instead of gocron.
 package lockergocron
 
 import (
@@ -111,8 +112,8 @@ func (e elector) IsLeader(ctx context.Context) error {
 }
 
 // NewLocker returns a Locker for [gocron.WithDistributedLocker] that locks each job separately, so
-// a job never runs on two replicas at the same time. value is stored in each lock and should
-// identify the replica.
+// a job runs on one replica at a time unless its lock is lost. value is stored in each lock and
+// should identify the replica.
 //
 // A job can still run more than once per tick, which [NewLeader] prevents:
 //
