@@ -7,8 +7,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"google.golang.org/grpc/codes"
-
-	"github.com/PumpkinSeed/locker"
 )
 
 // daily returns a schedule with one tick a day, at the given time after midnight UTC.
@@ -66,36 +64,6 @@ func TestSchedule_AfterMixedSchedules(t *testing.T) {
 			})
 		})
 	}
-}
-
-// The recipe for a first run at startup runs the job once, however many replicas start or restart.
-func TestSchedule_RunAtTheFirstStart(t *testing.T) {
-	long(t)
-	behindProxy(t, func(t *testing.T, p *proxy) {
-		p.ttl = 600
-		began, times, ticks := time.Now(), daily(2*time.Hour), make(chan time.Duration, 10)
-		job := func(_ context.Context, tick time.Time, _ int64) error { ticks <- tick.Sub(began); return nil }
-		serve := func(ctx context.Context, client locker.Client, replica string) error {
-			latest := times.Next(time.Now().Add(-24 * time.Hour)) // for a daily schedule in UTC
-			_, err := client.Once(ctx, "job", replica, latest, func(ctx context.Context, token int64) error {
-				return job(ctx, latest, token)
-			})
-			if err != nil {
-				return err
-			}
-			return client.Schedule(ctx, "job", replica, times, job)
-		}
-		a, b := p.newClient(t), p.newClient(t)
-		for range 3 {
-			ctx, stop := context.WithTimeout(t.Context(), 90*time.Minute)
-			other := start(func() error { return serve(ctx, a, "a") })
-			require.ErrorIs(t, serve(ctx, b, "b"), context.DeadlineExceeded)
-			require.ErrorIs(t, <-other, context.DeadlineExceeded)
-			stop()
-		}
-		require.Len(t, ticks, 2)
-		require.Equal(t, []time.Duration{-22 * time.Hour, 2 * time.Hour}, []time.Duration{<-ticks, <-ticks})
-	})
 }
 
 // Between ticks, a replica reads the record every 15 minutes, and writes nothing.

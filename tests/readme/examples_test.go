@@ -14,6 +14,7 @@ import (
 	"os/exec"
 	"path"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -67,6 +68,36 @@ func TestExamples_Broken(t *testing.T) {
 			err := pasteExamples(t, ".", map[string]string{"a_test.go": "package a_test; " + c.source})
 			require.ErrorContains(t, err, c.want)
 		})
+	}
+}
+
+// log.Fatal skips the deferred Close, so a sample must not call it once it may be holding a lock.
+func TestNoFatalWhileHolding(t *testing.T) {
+	var samples []string
+	for _, source := range read(t, "*_test.go", "lockertest/*_test.go", "extra/*/*_test.go") {
+		samples = append(samples, regexp.MustCompile(`(?ms)^func Example.*?^}`).FindAllString(source, -1)...)
+	}
+	require.NotEmpty(t, samples)
+	for _, page := range pages(t) {
+		samples = append(samples, block.FindAllString(page, -1)...)
+	}
+	fatal := regexp.MustCompile(`(?s)\.(Lock|TryLock|LockWait)\([^)].*?(log\.Fatal\w*|os\.Exit)\(`)
+	for _, sample := range samples {
+		if code := fatal.FindString(sample); code != "" {
+			t.Errorf("a sample exits without releasing its lock:\n%s", code)
+		}
+	}
+}
+
+// The samples that samples_test.go puts through failures are the ones that users see.
+func TestCopies(t *testing.T) {
+	marked := regexp.MustCompile(`(?ms)^\t*// Copied from (.*?):\n(.*?)^\t*// End of copy\.$`)
+	copies := marked.FindAllStringSubmatch(read(t, "samples_test.go")["samples_test.go"], -1)
+	require.NotEmpty(t, copies)
+	for _, match := range copies {
+		for name, text := range read(t, strings.Split(match[1], " and ")...) {
+			requirePart(t, indent.ReplaceAllString(text, ""), indent.ReplaceAllString(match[2], ""), name+" differs from its copy")
+		}
 	}
 }
 

@@ -1,0 +1,304 @@
+package locker_test
+
+import (
+	"context"
+	"errors"
+	"log"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/lockertest"
+)
+
+// These tests run the documentation's samples when the work fails, when the lock is lost, and for a
+// second time. tests/readme checks that each copy matches its original.
+
+var errDatabase = errors.New("database is down")
+
+// A startupJob is a fleet that follows the recipe for running a job at the first start. Its job is
+// due every day at 02:00.
+type startupJob struct {
+	*testing.T
+	server *lockertest.Server
+	began  time.Time
+	upTo   time.Duration // maximum jitter
+	fails  func() bool
+
+	mu   sync.Mutex // guards days
+	days []int      // the day of each successful run's tick; the test starts on day 0
+}
+
+func withStartupJob(t *testing.T, test func(t *testing.T, s *startupJob)) {
+	long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test(t, &startupJob{T: t, server: lockertest.NewServer(t), began: time.Now(), fails: func() bool { return false }})
+	})
+}
+
+func (s *startupJob) serve(ctx context.Context, client locker.Client, replica string) error {
+	base, upTo, log := daily(2*time.Hour), s.upTo, log.New(s.Output(), "", 0)
+	times := base
+	if upTo > 0 {
+		times = jittered{base, upTo}.Next
+	}
+	job := func(_ context.Context, tick time.Time, _ int64) error {
+		if s.fails() {
+			return errDatabase
+		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.days = append(s.days, int(tick.Truncate(24*time.Hour).Sub(s.began)/(24*time.Hour)))
+		return nil
+	}
+	// Copied from docs/recipes.md:
+	latest := base.Next(time.Now().Add(-24*time.Hour - upTo)) // for a daily schedule in UTC
+	_, err := client.Once(ctx, "job", replica, latest, func(ctx context.Context, token int64) error {
+		return job(ctx, latest, token)
+	})
+	if err != nil {
+		log.Println("run at startup failed:", err) // returning here would leave the job unscheduled
+	}
+	return client.Schedule(ctx, "job", replica, times, job)
+	// End of copy.
+}
+
+// deploy runs two new replicas until the test is end old. Neither may stop before then.
+func (s *startupJob) deploy(end time.Duration) {
+	ctx, stop := context.WithDeadline(s.Context(), s.began.Add(end))
+	defer stop()
+	var results []<-chan error
+	for _, replica := range []string{"a", "b"} {
+		client, err := locker.NewFromClient(s.Context(), s.server.Etcd(), 6*3600) // few keepalives
+		require.NoError(s, err)
+		defer client.Close()
+		results = append(results, start(func() error { return s.serve(ctx, client, replica) }))
+	}
+	for _, result := range results {
+		require.ErrorIs(s, <-result, context.DeadlineExceeded)
+	}
+}
+
+// Each tick runs once, however often the replicas restart, even while a tick waits for its jitter.
+func TestSample_FirstStart(t *testing.T) {
+	for _, upTo := range []time.Duration{0, 20 * time.Minute} {
+		t.Run("jitter "+upTo.String(), func(t *testing.T) {
+			withStartupJob(t, func(t *testing.T, s *startupJob) {
+				s.upTo = upTo
+				for end := 2*time.Hour + time.Millisecond; end < 4*time.Hour; end += 5 * time.Minute {
+					s.deploy(end)
+				}
+				require.Equal(t, []int{-1, 0}, s.days)
+			})
+		})
+	}
+}
+
+// Replicas that start while the job is failing still schedule it.
+func TestSample_FirstStart_JobFails(t *testing.T) {
+	const h = time.Hour
+	for name, c := range map[string]struct {
+		from, to time.Duration // when the job fails
+		want     []int
+	}{
+		"at the first start": {0, h, []int{0}},
+		"at a later start":   {h, 4 * h, []int{-1, 0}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withStartupJob(t, func(t *testing.T, s *startupJob) {
+				s.fails = func() bool { age := time.Since(s.began); return age >= c.from && age < c.to }
+				s.deploy(3 * h)
+				s.deploy(5 * h)
+				require.Equal(t, c.want, s.days)
+			})
+		})
+	}
+}
+
+// Work on a partition that keeps failing is logged, and retried with backoff.
+func TestSample_Share_WorkFails(t *testing.T) {
+	long(t)
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		var logged strings.Builder
+		client, replica := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&logged, nil)))), "a"
+		ctx, stop := context.WithTimeout(t.Context(), 8*time.Second)
+		defer stop()
+		var attempts atomic.Int64
+		workOn := func(ctx context.Context, partition int, _ int64) error {
+			if partition > 0 {
+				<-ctx.Done()
+				return nil
+			}
+			attempts.Add(1)
+			time.Sleep(time.Millisecond)
+			return errDatabase
+		}
+		var err error
+		// Copied from docs/recipes.md and example_test.go:
+		err = client.Share(ctx, "example/share", replica, 1024, func(ctx context.Context, partition int, token int64) error {
+			// Keep working until the partition is reassigned or lost.
+			for ctx.Err() == nil && locker.ReportFromContext(ctx, "example/share").Held() {
+				if err := workOn(ctx, partition, token); err != nil {
+					return err // Share logs the error and retries with backoff
+				}
+			}
+			return nil
+		})
+		// End of copy.
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Less(t, attempts.Load(), int64(20))
+		synctest.Wait()
+		require.Contains(t, logged.String(), errDatabase.Error())
+	})
+}
+
+func reindex(ctx context.Context, client locker.Client, batches <-chan string, process func(context.Context, string) error) (_ bool, err error) {
+	// Copied from docs/recipes.md and example_test.go:
+	finished := false
+	err = client.Do(ctx, "example/index", "reindexer", func(ctx context.Context, _ int64) error {
+		contended := locker.ReportFromContext(ctx, "example/index").Contended()
+		for ctx.Err() == nil { // select alone could pick another batch after the lock is lost
+			select {
+			case batch, ok := <-batches:
+				if !ok {
+					finished = true
+					return nil
+				}
+				if err := process(ctx, batch); err != nil {
+					return err
+				}
+			case <-contended:
+				return nil // Do hands the lock to the first waiter
+			case <-ctx.Done():
+			}
+		}
+		return context.Cause(ctx)
+	})
+	// End of copy.
+	return finished, err
+}
+
+// The holder that yields finishes when it runs out of batches.
+func TestSample_Yield_NoMoreBatches(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		batches := make(chan string)
+		close(batches)
+		finished, err := reindex(t.Context(), server.NewClient(), batches, func(context.Context, string) error {
+			return errors.New("processed a batch that was never sent")
+		})
+		require.NoError(t, err)
+		require.True(t, finished)
+	})
+}
+
+// It takes no more batches once its lock is lost. select is random, hence the repetition.
+func TestSample_Yield_LockIsLost(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		client := server.NewClient()
+		for range 20 {
+			batches := make(chan string, 2)
+			batches <- "first"
+			batches <- "second"
+			_, err := reindex(t.Context(), client, batches, func(ctx context.Context, _ string) error {
+				server.Delete("example/index")
+				<-ctx.Done()
+				return nil
+			})
+			require.ErrorIs(t, err, locker.ErrLost)
+			require.Len(t, batches, 1)
+		}
+	})
+}
+
+// A message is processed again if the work failed, but not if the lock was lost during the work.
+func TestSample_Messages(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		client, etcd := server.NewClient(), server.Etcd()
+		day, err := etcd.Grant(t.Context(), 24*60*60)
+		require.NoError(t, err)
+		type message struct{ id string }
+		var process func(context.Context, message) error
+		// Copied from example_test.go:
+		handle := func(ctx context.Context, m message) error {
+			return client.Do(ctx, "example/messages/"+m.id, "replica 3", func(ctx context.Context, _ int64) error {
+				marker := "example/processed/" + m.id
+				resp, err := etcd.Get(ctx, marker)
+				if err != nil || resp.Count > 0 {
+					return err // nil for a duplicate
+				}
+				if err := process(ctx, m); err != nil {
+					return err
+				}
+				// The work is done, so record it even after a lost lock or during a shutdown.
+				ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
+				defer cancel()
+				_, err = etcd.Put(ctx, marker, "", clientv3.WithLease(day.ID))
+				return err
+			})
+		}
+		// End of copy.
+
+		process = func(context.Context, message) error { return errDatabase }
+		require.ErrorIs(t, handle(t.Context(), message{"7"}), errDatabase)
+
+		process = func(ctx context.Context, _ message) error {
+			server.Delete("example/messages/7")
+			<-ctx.Done()
+			return nil
+		}
+		require.ErrorIs(t, handle(t.Context(), message{"7"}), locker.ErrLost)
+
+		process = func(context.Context, message) error { return errors.New("processed twice") }
+		require.NoError(t, handle(t.Context(), message{"7"}))
+	})
+}
+
+// The next owner of a node ID repeats no ID, even if the previous owner asked for more IDs per
+// millisecond than the sequence number can count.
+func TestSample_UniqueIDs(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		epoch := time.Now()
+		var previous int64
+		for range 2 {
+			node := server.NewClient().Semaphore("nodes", 1).Lock(t.Context(), "replica")
+			require.Equal(t, locker.Success, node.Msg, node.Err)
+			time.Sleep(time.Millisecond) // the sample's allowance for clock skew
+			// Copied from example_test.go:
+			var mu sync.Mutex // guards last
+			var last int64    // the timestamp and sequence number of the previous ID
+			newID := func() (int64, error) {
+				mu.Lock()
+				defer mu.Unlock()
+				last = max(last+1, time.Since(epoch).Milliseconds()<<12)
+				timestamp, sequence := last>>12, last&(1<<12-1)
+				// The next owner of this node ID starts from its clock, so use only a timestamp
+				// that has been reached while the slot is held.
+				time.Sleep(time.Until(epoch.Add(time.Duration(timestamp) * time.Millisecond)))
+				if !node.Held() {
+					return 0, node.Cause()
+				}
+				return timestamp<<22 | int64(node.Slot)<<12 | sequence, nil
+			}
+			// End of copy.
+			for range 3 << 12 {
+				id, err := newID()
+				if err != nil || id <= previous {
+					t.Fatalf("got %d, %v after %d", id, err, previous)
+				}
+				previous = id
+			}
+			require.NoError(t, node.Unlock())
+			_, err := newID()
+			require.ErrorIs(t, err, locker.ErrReleased)
+		}
+	})
+}
