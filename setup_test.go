@@ -36,13 +36,17 @@ import (
 // use. All other tests start their own server.
 var machines []string
 
-// TestMain starts an in-memory etcd server, unless LOCKER_ENDPOINTS names a cluster. Either way, it
-// leaves the endpoints in that variable, comma-separated, because the examples read it.
+// foreign lists the endpoints of the developer's own cluster, from LOCKER_ENDPOINTS. That cluster
+// may hold other data, so only TestTour uses it, with a unique lock name.
+var foreign []string
+
+// TestMain starts an in-memory etcd server, unless a parent test has already started a cluster. The
+// examples use fixed keys, so it overwrites LOCKER_ENDPOINTS, which they read.
 func TestMain(m *testing.M) {
 	debug.SetGCPercent(400) // the heap is so small that the default would collect constantly
-	machines = etcdtest.EndpointsFromEnv()
-	if len(machines) > 0 {
-		os.Setenv("LOCKER_ENDPOINTS", strings.Join(machines, ","))
+	foreign = etcdtest.EndpointsIn("LOCKER_ENDPOINTS")
+	if machines = etcdtest.Inherited(); len(machines) > 0 {
+		etcdtest.Confine(machines)
 		os.Exit(m.Run())
 	}
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -51,7 +55,7 @@ func TestMain(m *testing.M) {
 		os.Exit(1)
 	}
 	machines = []string{listener.Addr().String()}
-	os.Setenv("LOCKER_ENDPOINTS", machines[0])
+	etcdtest.Confine(machines)
 	cluster := memetcd.New(memetcd.Config{})
 	stop := cluster.Leader().Serve(listener)
 	code := m.Run()

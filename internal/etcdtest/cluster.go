@@ -23,11 +23,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-// EndpointsFromEnv returns the comma-separated endpoints in LOCKER_ENDPOINTS, if any.
-func EndpointsFromEnv() []string {
-	return strings.FieldsFunc(os.Getenv("LOCKER_ENDPOINTS"), func(r rune) bool { return r == ',' || r == ' ' })
-}
-
 // Options configures a cluster. The zero value is three members with etcd's default settings.
 type Options struct {
 	Members    int
@@ -83,8 +78,7 @@ type response struct {
 func Start(ctx context.Context, opts Options) (*Cluster, error) {
 	program, err := build()
 	if err != nil {
-		return nil, fmt.Errorf("neither LOCKER_ENDPOINTS nor a buildable ./tests/cluster: set LOCKER_ENDPOINTS=a,b,c to a running "+
-			"cluster, or make `go build -C tests ./cluster` work in the repository: %w", err)
+		return nil, fmt.Errorf("start cluster: %w", err)
 	}
 	c := &Cluster{cmd: exec.Command(program, opts.args()...), stderr: new(bytes.Buffer)}
 	c.cmd.Stderr = c.stderr

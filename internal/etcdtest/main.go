@@ -23,13 +23,18 @@ func Parallel(n int) {
 	}
 }
 
-// Main runs a package's tests and exits. It fails if the tests leak goroutines.
-func Main(m *testing.M) { exit(m.Run()) }
+// Main runs a package's tests and exits. It fails if the tests leak goroutines. It hides the
+// developer's cluster from the tests; see [Confine].
+func Main(m *testing.M) {
+	Confine(nil)
+	exit(m.Run())
+}
 
-// MainWithCluster is like [Main], but for tests that share a cluster. It uses the cluster in
-// LOCKER_ENDPOINTS, or else starts one with three members, and stores the endpoints in *machines.
+// MainWithCluster is like [Main], but for tests that share a cluster. It starts one with three
+// members, unless a parent test has already started one, and stores the endpoints in *machines.
 func MainWithCluster(m *testing.M, machines *[]string) {
-	if *machines = EndpointsFromEnv(); len(*machines) > 0 {
+	if *machines = Inherited(); len(*machines) > 0 {
+		Confine(*machines)
 		exit(m.Run())
 	}
 	cluster, err := Start(context.Background(), Options{Members: 3})
@@ -38,6 +43,7 @@ func MainWithCluster(m *testing.M, machines *[]string) {
 		os.Exit(1)
 	}
 	*machines = cluster.Endpoints()
+	Confine(*machines)
 	code := m.Run()
 	if err := cluster.Close(); err != nil {
 		fmt.Fprintln(os.Stderr, err)

@@ -12,7 +12,6 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
@@ -63,15 +62,13 @@ func TestReleasedTests(t *testing.T) {
 			run(t, exec.CommandContext(t.Context(), "go", "test", "-C", filepath.Join(root(t), c.module), "-trimpath=false", "-vet=off", "-overlay", overlay(t, c.commit, c.files), "-c", "-o", program, c.pkg))
 			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern())
 			cmd.Dir = filepath.Join(root(t), c.module)
-			cmd.Env = append(os.Environ(), "LOCKER_ENDPOINTS="+strings.Join(machines, ","))
+			// The earlier tests use fixed keys and leave some behind, so each package gets a new cluster.
+			cmd.Env = append(os.Environ(), etcdtest.Variables(etcdtest.New(t, etcdtest.Options{}).Endpoints())...)
 			out, err := cmd.CombinedOutput()
 			assert.NoError(t, err, "%s", out)
 			assert.Contains(t, string(out), "\n--- PASS: Test")
 			t.Logf("%d tests and examples passed", strings.Count(string(out), "\n--- PASS: "))
 		})
-		// One of the examples leaves an application key behind.
-		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), "", clientv3.WithPrefix())
-		require.NoError(t, err)
 	}
 }
 

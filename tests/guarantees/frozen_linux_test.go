@@ -8,7 +8,6 @@ import (
 	"io"
 	"os"
 	"os/exec"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -35,7 +34,7 @@ func TestFrozenProcess(t *testing.T) {
 	}
 	t.Parallel()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestFrozenProcess$")
-	cmd.Env = append(os.Environ(), frozenEnv+"=1", "LOCKER_ENDPOINTS="+strings.Join(machines, ","))
+	cmd.Env = append(os.Environ(), frozenEnv+"=1")
 	stdin, err := cmd.StdinPipe()
 	require.NoError(t, err)
 	stdout, err := cmd.StdoutPipe()

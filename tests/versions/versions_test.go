@@ -159,7 +159,7 @@ func runTests(t *testing.T, tests string, s server, cluster *etcdtest.Cluster, f
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), tests, append(flags, "-test.v", "-test.timeout=10m")...)
 	cmd.Dir = filepath.Join("..", "guarantees")
-	cmd.Env = append(os.Environ(), "LOCKER_ENDPOINTS="+strings.Join(cluster.Endpoints(), ","), "LOCKER_ETCD="+s.path)
+	cmd.Env = slices.Concat(os.Environ(), etcdtest.Variables(cluster.Endpoints()), []string{"LOCKER_ETCD=" + s.path})
 	out, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.NotContains(t, string(out), "--- SKIP")
