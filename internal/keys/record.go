@@ -14,7 +14,8 @@ import (
 // except that the CLI adds a failure to an unchanged record if it cannot start the job's command.
 type Record struct {
 	// Tick is the value of the [Tick] key: no tick up to this one is due. It does not imply
-	// success, because Schedule also advances it when it first starts and after a panic.
+	// success, because Schedule also advances it when it first starts and after a panic, and the
+	// CLI does after terminating a command's background jobs.
 	Tick time.Time `json:"tick,omitzero"`
 
 	Success      Success   `json:"success,omitzero"`

@@ -43,37 +43,63 @@ func TestFinished(t *testing.T) {
 }
 
 // After a minute, `locker run` terminates the remaining background jobs, and suggests how to avoid
-// that. A run with a tick then fails, even if its command succeeded.
+// that. A run with a tick then fails, even if its command succeeded. In that case, only a numeric
+// tick is retried.
 func TestFinished_Endless(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
-	for status, p := range map[int]*process{
-		0:  start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 &"),
-		3:  start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "sleep 300 & exit 3"),
-		70: start(t, machines, "run", "-every", "24h", name, "--", "sh", "-c", "sleep 300 &"),
-	} {
-		etcdtest.ReceiveWithin(t, p.ended, time.Minute+soon)
-		require.Equal(t, status, p.status(t))
-		require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", p.all(t))
+	const retried = "^runs\n$"
+	cases := []struct {
+		tick, script string
+		status       int
+		says, again  string // what the first and the second attempt print
+		name         string
+		*process
+	}{
+		{script: "sleep 300 &", again: retried},
+		{script: "sleep 300 & exit 3", status: 3, again: retried},
+		{tick: "2024-05-01", script: "sleep 300 & exit 3", status: 3, again: retried},
+		{tick: "4711", script: "sleep 300 &", status: 70, says: `counts as failed \(use -leave-running.*\)\n$`, again: retried},
+		{tick: "2024-05-01", script: "sleep 300 &", status: 70, says: "counts as failed .*-leave-running.*; this tick will not be retried\n$",
+			again: "^locker: .* already ran and failed for tick 2024-05-01T.*\n$"},
 	}
-	expect(t, 2, "has never succeeded, failing since", "check", name)
+	run := func(tick, name, script string) []string {
+		if tick == "" {
+			return []string{"run", name, "--", "sh", "-c", script}
+		}
+		return []string{"run", "-verbose", "-once", tick, name, "--", "sh", "-c", script}
+	}
+	for i := range cases { // all wait out the same minute
+		c := &cases[i]
+		c.name = etcdtest.NewName()
+		t.Cleanup(func() { forget(t, c.name) })
+		c.process = start(t, machines, run(c.tick, c.name, c.script)...)
+	}
+	for _, c := range cases {
+		etcdtest.ReceiveWithin(t, c.ended, time.Minute+soon)
+		require.Equal(t, c.status, c.process.status(t))
+		require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", c.all(t))
+		if c.tick != "" {
+			expect(t, 2, "has never succeeded, failing since", "check", c.name)
+		}
+		expect(t, 0, c.again, run(c.tick, c.name, "echo runs")...)
+		require.Regexp(t, c.says, c.all(t))
+	}
 }
 
-// A job also fails if a signal cuts its background work short, but not if it merely leaves a daemon
-// behind, as gpg and ssh do.
+// A job also fails, and is retried, if a signal cuts its background work short. It doesn't fail if
+// it merely leaves a daemon behind, as gpg and ssh do.
 func TestFinished_Tick(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
-	p := start(t, machines, "run", "-once", "1", name, "--", "sh", "-c", `trap 'exit 0' TERM; (trap '' TERM; echo ready; exec sleep 300) & wait`)
+	p := start(t, machines, "run", "-once", "2024-05-01", name, "--", "sh", "-c", `trap 'exit 0' TERM; (trap '' TERM; echo ready; exec sleep 300) & wait`)
 	p.awaitOutput(t, "ready")
 	require.NoError(t, p.Process.Signal(unix.SIGTERM))
 	require.Equal(t, 70, p.status(t))
 	require.Contains(t, p.all(t), "its background jobs had to be terminated")
 	expect(t, 2, "has never succeeded, failing since", "check", name)
 
-	expect(t, 0, "terminated processes", "run", "-once", "1", name, "--", "sh", "-c", "setsid sleep 300 &")
+	expect(t, 0, "terminated processes", "run", "-once", "2024-05-01", name, "--", "sh", "-c", "setsid sleep 300 &")
 	expect(t, 0, "^OK: [^,]*, at [^,]*$", "check", name)
 }
 

@@ -18,6 +18,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
+// errCutShort is the failure of a run whose command succeeded but left background jobs running.
+var errCutShort = errors.New("its background jobs had to be terminated, so the run counts as failed (use -leave-running if they need not finish)")
+
 // runOnce calls run, unless the job has already completed this tick or a later one. Nothing is
 // recorded for a run without a tick.
 //
@@ -37,20 +40,35 @@ func (h *held) runOnce(o Options, run func() error) error {
 		show.Notice("%s also ran %s ago, in the previous interval; if this happens every time, shift the -every intervals, for example with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
 	}
 	if err := run(); err != nil {
-		// After a signal, recording the failure counts toward cleanupTimeout.
-		h.hurry = h.hurry || exit.StatusOf(err) > exit.Signal
-		// Only monitoring needs the record of a failure, so it gets one attempt and its error is
-		// ignored.
-		if lost := exit.StatusOf(err) == exit.Lost && err.Error() != ""; !lost {
-			failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
-			atEnd(h, func() error { return h.record(failure) })
-		}
-		return err
+		return h.fail(o, err)
 	}
-	if err := h.finish(o, began); err != nil {
+	success := h.job.Succeed(keys.Success{Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}, o.nextTick(h.job))
+	if err := h.finish(success); err != nil {
 		return fmt.Errorf("%s succeeded, but the tick may not have been recorded, so it may run again: %w", o.argv[0], err)
 	}
 	return nil
+}
+
+// fail records a run that failed with err, and returns the error to report.
+func (h *held) fail(o Options, err error) error {
+	// After a signal, recording the failure counts toward cleanupTimeout.
+	h.hurry = h.hurry || exit.StatusOf(err) > exit.Signal
+	failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
+	switch {
+	// Every retry would repeat the command's work and leave the same processes behind, so skip the
+	// tick, as Schedule does after a panic. A run that a signal interrupted is still retried. So is
+	// a numeric tick, because rerunning a failed pipeline must not pass without doing anything.
+	case errors.Is(err, errCutShort) && !h.hurry && !job.IsNumber(o.tick):
+		if unrecorded := h.finish(failure.Skip(o.nextTick(h.job))); unrecorded != nil {
+			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w", err, unrecorded)
+		}
+		return fmt.Errorf("%w; this tick will not be retried", err)
+	case exit.StatusOf(err) == exit.Lost && err.Error() != "": // only the holder may write the record
+	default:
+		// Only monitoring needs this record, so it gets one attempt and its error is ignored.
+		atEnd(h, func() error { return h.record(failure) })
+	}
+	return err
 }
 
 // isComplete reports whether a job has completed this run's tick or a later one.
@@ -76,7 +94,11 @@ func (h *held) explainSkip(o Options) {
 	if later != "" && job.IsNumber(o.tick) {
 		advice += "; if the recorded tick is wrong, forget the job: " + h.resetCommand(o.names[0])
 	}
-	show.Notice("%s already ran for tick %s%s; %s", show.Text(o.names[0]), job.ShowTick(h.job.Tick), later, advice)
+	ran := "already ran"
+	if a := h.job.Attempt; a.Tick.Equal(h.job.Tick) && a.Outcome != keys.Succeeded {
+		ran += " and failed"
+	}
+	show.Notice("%s %s for tick %s%s; %s", show.Text(o.names[0]), ran, job.ShowTick(h.job.Tick), later, advice)
 }
 
 // laterThan returns text for a message if the last completed tick is later than this run's, and ""
@@ -109,20 +131,24 @@ func (h *held) overdue(ctx context.Context, o Options) string {
 	return last.SuccessPhrase()
 }
 
-// finish records a successful run. It retries for as long as the lock is held, because otherwise
-// the job would run again.
-func (h *held) finish(o Options, began time.Time) error {
-	next := h.job.Next // a Schedule of the same job still expects its next tick
-	if every := time.Duration(o.every); every > 0 {
+// nextTick returns the tick that follows this run's, or zero if it is unknown.
+func (o *Options) nextTick(j job.Job) time.Time {
+	switch every := time.Duration(o.every); {
+	case every > 0:
 		// Aim for the middle of the next interval, because not all local days have 24 hours.
-		next = job.TickOf(o.tick.Add(every+every/2), every, time.Duration(o.from))
-	} else if job.IsNumber(o.tick) {
-		next = time.Time{}
+		return job.TickOf(o.tick.Add(every+every/2), every, time.Duration(o.from))
+	case job.IsNumber(o.tick):
+		return time.Time{}
 	}
-	success := h.job.Succeed(keys.Success{Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}, next)
+	return j.Next // a Schedule of the same job still expects its next tick
+}
+
+// finish stores an update that completes the tick. It retries for as long as the lock is held,
+// because otherwise the job would run again.
+func (h *held) finish(u keys.Update) error {
 	err, ended := atEnd(h, func() error {
 		for {
-			if err := h.record(success); !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
+			if err := h.record(u); !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
 				return err
 			}
 		}

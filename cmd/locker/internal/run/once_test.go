@@ -2,6 +2,7 @@ package run
 
 import (
 	"context"
+	"errors"
 	"strings"
 	"syscall"
 	"testing"
@@ -73,4 +74,43 @@ func TestRunOnce_KilledBySignal(t *testing.T) {
 			}
 		})
 	}
+}
+
+// If background jobs had to be terminated, the tick is skipped even if etcd is briefly unresponsive.
+// The record keeps the last success, and shows the failure and the next tick.
+func TestRunOnce_CutShort(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const day = 24 * time.Hour
+		server := lockertest.NewServer(t)
+		client, err := locker.NewFromConfig(t.Context(), server.Config(), 60)
+		require.NoError(t, err)
+		defer client.Close()
+		c := new(connect.Settings).NewConn(client)
+		attempt := func(tick time.Time, run func() error) error {
+			r := c.Locks.Lock("job", "cron", nil)
+			require.NoError(t, r.Err)
+			defer r.Unlock()
+			o := Options{names: []string{"job"}, tick: tick, every: cli.Duration(day)}
+			h := &held{Conn: c, reports: []locker.Report{r}, lost: context.Background()}
+			h.job, err = h.readJob(t.Context(), o)
+			require.NoError(t, err)
+			return h.runOnce(o, run)
+		}
+		first := job.TickOf(time.Now(), day, 0)
+		require.NoError(t, attempt(first, func() error { return nil }))
+		time.Sleep(day)
+		second := first.Add(day)
+		require.Equal(t, exit.Other, exit.StatusOf(attempt(second, func() error {
+			server.Freeze()
+			time.AfterFunc(12*time.Second, server.Thaw)
+			return errCutShort
+		})))
+		require.NoError(t, attempt(second, func() error { return errors.New("the job ran again") }))
+
+		j, err := state.Job(t.Context(), c, "job")
+		require.NoError(t, err)
+		require.WithinDuration(t, first, j.Success.Tick, 0)
+		require.WithinDuration(t, second.Add(day), j.Next, 0)
+		require.Regexp(t, `^failing since [\d :-]+$`, j.Failing())
+	})
 }

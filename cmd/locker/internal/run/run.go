@@ -130,12 +130,12 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 	}
 }
 
-// outcome returns the result of a command that the guard has seen to its end. A job's tick must not
-// be completed if some of its work was terminated, even though the command itself succeeded.
+// outcome returns the result of a command that the guard has seen to its end. A job's run fails if
+// some of its work was terminated, even though the command itself succeeded.
 func (h *held) outcome(o Options, g *guard.Process) error {
 	cutShort, err := g.Result()
 	if cutShort && !o.tick.IsZero() {
-		return exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s exited with 0, but its background jobs had to be terminated, so the run counts as failed", o.argv[0])}
+		return fmt.Errorf("%s exited with 0, but %w", o.argv[0], errCutShort)
 	}
 	return h.reportSignal(o.argv[0], err)
 }
