@@ -3,6 +3,7 @@ package command
 import (
 	"os"
 	"os/exec"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -13,12 +14,20 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
+var tokenLine = regexp.MustCompile(`(?m)^\d+$`)
+
+// detach runs `locker acquire`, and returns the token that it prints.
+func detach(t *testing.T, args ...string) (token string) {
+	t.Helper()
+	return tokenLine.FindString(expect(t, 0, `^\d+\n$`, append([]string{"acquire"}, args...)...))
+}
+
 // A lock that one step acquires stays held until a later step releases it with the token, and then
 // goes to the waiters in FIFO order.
 func TestAcquire(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
-	token := strings.TrimSpace(expect(t, 0, `^\d+\n$`, "acquire", "-ttl", "2h", "-value", "first", name))
+	token := detach(t, "-ttl", "2h", "-value", "first", name)
 	expect(t, 0, `"value":"first","token":`+token+`,.*"detached":true,"expires_in":7\d{3}}`, "list", "-json", name)
 	expect(t, 75, "^locker: "+name+" is held by first, detached, expires in 1h59m\n$", "acquire", "-ttl", "1h", "-try", name)
 	expect(t, 75, "first", "acquire", "-ttl", "1h", "-wait", "3s", name)
@@ -35,10 +44,22 @@ func TestAcquire(t *testing.T) {
 		expect(t, 0, "it was taken away", "release", "-force", "-token", token, name)
 		require.Zero(t, next.status(t))
 		expect(t, 75, "its holder has changed", "release", "-force", "-token", token, name)
-		token = strings.TrimSpace(next.all(t))
+		token = tokenLine.FindString(next.all(t))
 	}
 	expect(t, 0, "is held by third", "release", "-force", "-token", token, name)
 	expect(t, 1, "is free", "release", "-force", "-token", token, name)
+}
+
+// Even without a terminal, a wait is reported on standard error. Standard output has only the token.
+func TestAcquire_Progress(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	first := detach(t, "-ttl", "1m", "-value", "pipeline 7", name)
+	p := launch(t, shell(`token=$("$0" acquire -ttl 2s "$1") && echo "token=$token."`, program, name), machines)
+	p.awaitOutput(t, "locker: waiting for "+name+", held by pipeline 7, detached")
+	expect(t, 0, "", "release", "-force", "-token", first, name)
+	require.Zero(t, p.status(t))
+	require.Regexp(t, `\nlocker: acquired .*\ntoken=\d+\.\n$`, p.all(t))
 }
 
 func TestAcquire_Usage(t *testing.T) {
@@ -80,7 +101,7 @@ func TestAcquire_Interrupted(t *testing.T) {
 
 	require.NoError(t, p.Process.Signal(unix.SIGTERM))
 	require.Equal(t, 128+15, p.status(t))
-	require.Empty(t, p.all(t))
+	require.Regexp(t, "^(locker: waiting for .*\n)*$", p.all(t))
 	expect(t, 0, `"waiters":\[\]`, "list", "-json", name)
 }
 

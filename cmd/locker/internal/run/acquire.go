@@ -51,15 +51,13 @@ func acquireWithRetry(ctx context.Context, settings *connect.Settings, o Options
 	}
 	say := announcer{disabled: !o.isVerbose()}
 	patient := o.wait > 0
-	for again := false; ; again = true {
+	for {
 		h, connected, err := acquireAll(waiting, settings, o, &say)
 		patient = patient || connected && !o.try
 		if err == nil || !patient || waiting.Err() != nil || !transient(err) {
 			return h, err
 		}
-		if !again && !say.disabled {
-			say.say("retrying: " + strings.TrimPrefix(err.Error(), "locker: "))
-		}
+		say.retrying(err)
 		// Allow more time to connect, because etcd may be busy authenticating other clients.
 		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute)))
 		select {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -22,12 +23,13 @@ const (
 	repeatInterval = 5 * time.Minute
 )
 
-// An announcer reports what `locker run` is waiting for, on a terminal or with -verbose. It is not
-// safe for concurrent use.
+// An announcer reports what `locker run` or `locker acquire` is waiting for. It is not safe for
+// concurrent use.
 type announcer struct {
 	disabled bool
 	waiting  string        // the lock or semaphore last announced, until it is acquired
 	began    time.Time     // when the current wait began
+	retried  time.Time     // when a retry was last announced
 	written  chan struct{} // closed once the latest line has been written
 }
 
@@ -52,6 +54,14 @@ func (a *announcer) acquired() {
 		a.say("acquired " + a.waiting + " after " + a.waited())
 	}
 	a.waiting, a.began = "", time.Time{}
+}
+
+// retrying reports that the wait continues after an error, at most once per repeatInterval.
+func (a *announcer) retrying(err error) {
+	if !a.disabled && time.Since(a.retried) >= repeatInterval {
+		a.retried = time.Now()
+		a.say("retrying: " + strings.TrimPrefix(err.Error(), "locker: "))
+	}
 }
 
 // waited returns how long the wait has lasted.

@@ -1,6 +1,7 @@
 package run
 
 import (
+	"fmt"
 	"os"
 	"path/filepath"
 	"sync"
@@ -60,6 +61,19 @@ func TestAnnouncer_Detached(t *testing.T) {
 	require.Regexp(t, `^locker: waiting for job, held by first, detached, expires in 6m5\ds; next in the queue
 locker: waiting for job for 5m1s, held by first, detached, expires in 1m5\ds; next in the queue
 $`, stderr())
+}
+
+// A wait for an unreachable etcd also prints a line every five minutes.
+func TestAnnouncer_Outage(t *testing.T) {
+	stderr := captureStderr(t)
+	synctest.Test(t, func(t *testing.T) {
+		var say announcer
+		for minute := range 12 {
+			say.retrying(fmt.Errorf("minute %d", minute))
+			time.Sleep(time.Minute)
+		}
+	})
+	require.Equal(t, "locker: retrying: minute 0\nlocker: retrying: minute 5\nlocker: retrying: minute 10\n", stderr())
 }
 
 // captureStderr redirects standard error until the test ends, and returns a function that reads it.

@@ -53,6 +53,7 @@ func (o *DetachOptions) complete(name, defaultValue string) error {
 		return err
 	}
 	o.run.names = []string{name}
+	o.run.verbose = true // acquire is meant for CI services, which kill a job that prints nothing
 	return o.run.completeFlags(defaultValue)
 }
 
