@@ -41,12 +41,12 @@ func TestAcquire(t *testing.T) {
 		expect(t, 64, "-token", append([]string{"release", "-force"}, empty...)...)
 	}
 	for _, next := range waiters {
-		expect(t, 0, "it was taken away", "release", "-force", "-token", token, name)
+		expect(t, 0, "it was released\n$", "release", "-force", "-token", token, name)
 		require.Zero(t, next.status(t))
 		expect(t, 75, "its holder has changed", "release", "-force", "-token", token, name)
 		token = tokenLine.FindString(next.all(t))
 	}
-	expect(t, 0, "is held by third", "release", "-force", "-token", token, name)
+	expect(t, 0, "is held by third .*; it was taken away\n$", "release", "-force", name)
 	expect(t, 1, "is free", "release", "-force", "-token", token, name)
 }
 

@@ -31,7 +31,7 @@ func TestDetached(t *testing.T) {
 	awaitList(t, name, `"waiters":[{"value":"bob"`)
 	expect(t, 64, fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token), "release", name)
 	expect(t, 75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
-	expect(t, 0, `, detached\), and 1 wait for it; it was taken away\n$`, "release", "-force", "-token", fmt.Sprint(token), name)
+	expect(t, 0, `, detached\), and 1 wait for it; it was released\n$`, "release", "-force", "-token", fmt.Sprint(token), name)
 	require.Zero(t, waiter.status(t))
 	require.ErrorIs(t, c.Release(t.Context(), name, token), locker.ErrLost)
 }
