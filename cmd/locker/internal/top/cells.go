@@ -75,8 +75,8 @@ func (r *row) holderCell(unresponsive *client, expanded bool) cell {
 		return cell{}
 	case r.kind == blocked:
 		return cell{head: "no lease: ", text: show.Text(named.value)}
-	case n == 1 && keys.IsDetached(named.lease):
-		return cell{head: "detached: ", text: show.Text(named.value)}
+	case n == 1 && keys.IsDetached(named.lease): // the RENEWED column shows that too
+		return cell{note: "detached: ", text: show.Text(named.value)}
 	case r.kind == semaphore:
 		count = plural(n, "slot")
 	case n == 1:

@@ -149,22 +149,23 @@ func TestView_Rows(t *testing.T) {
 	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|unresponsive 8s", screen(t, v, 80, 11, 3*time.Minute)[3], "no room for the slots")
 }
 
-// The longest expiry fits in 80 columns along with every other column.
+// The longest expiry fits in 80 columns along with every other column, and the holder's value takes
+// precedence over the word "detached".
 func TestView_Detached(t *testing.T) {
 	const year, day, unread = 1<<24 | keys.DetachedTag, 2<<24 | keys.DetachedTag, 3<<24 | keys.DetachedTag
 	v := viewOf(mirrorOf(
 		kv("maintenance/eu-west/db", "ops-1.fra.example.com:4711", 2, year),
 		kv("maintenance/eu-west/db/.waiting/e", "db-2.fra.example.com:815", 3, 0xe),
 		kv("maintenance/eu-west/db/.once", "2026-05-01T00:00:00Z", 1, 0),
-		kv("doc", "alice", 4, day), kv("new", "bob", 5, unread),
+		kv("doc", "pipeline 4711", 4, day), kv("new", "bob", 5, unread),
 	))
 	v.lifetimes = lifetimes{
 		year: {Granted: 365 * 24 * time.Hour, Left: 365 * 24 * time.Hour, Detached: true},
 		day:  {Granted: 72 * time.Hour, Left: 23 * time.Hour, Age: 49 * time.Hour, Detached: true},
 	}
 	lines := screen(t, v, 80, 24, 3*time.Minute)
-	require.Regexp(t, `^main\S+db\|detached: \S+\|>3m\|1: db-\S+:815\|expires in 365d\|tick 2h ago$`, lines[2])
-	require.Regexp(t, `^doc\|detached: \S+\|>3m\|expires in 23h00m$`, lines[3])
+	require.Regexp(t, `^main\S+db\|ops-1\S+:4711\|>3m\|1: db-\S+:815\|expires in 365d\|tick 2h ago$`, lines[2])
+	require.Regexp(t, `^doc\|pipeline 4711\|>3m\|expires in 23h00m$`, lines[3])
 	require.Equal(t, "new|detached: bob|>3m", lines[4])
 }
 
