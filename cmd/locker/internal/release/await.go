@@ -14,9 +14,13 @@ const (
 	// run` kills its command immediately.
 	stopGrace = time.Second
 
-	// slow is how long a holder may take to stop before it is reported as stuck. It is below the
-	// 10 s after which `locker run` gives up on processes that it cannot kill.
-	slow = 8 * time.Second
+	// giveUp is how long `locker run` waits for processes that it cannot kill before it revokes its
+	// lease. A holder that takes no longer than slow is never reported as stuck.
+	giveUp = 10 * time.Second
+	slow   = 7 * time.Second
+
+	// slack allows for the time to stop a command, and for etcd rounding a lease's TTL to seconds.
+	slack = 2 * time.Second
 
 	pollInterval = 200 * time.Millisecond // between reads of the holder's lease
 )
@@ -33,13 +37,14 @@ func longestWait(ttl time.Duration) time.Duration {
 // etcd when its key check was due. key is any key that the user may read.
 //
 // `locker run` revokes its lease as soon as its command has exited, so stuck is true if the holder
-// is still renewing the lease, or took a long time to revoke it.
+// is still renewing the lease, or revoked it late.
 func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) (stuck bool) {
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(context.Background(), longestWait(ttl))
 	defer cancel()
 	early, due := new(state.Tracker), new(state.Tracker)
-	for expiring := false; ctx.Err() == nil; syncutil.Sleep(ctx, pollInterval) {
+	var last state.Lifetime // the latest read of the lease while it existed
+	for ; ctx.Err() == nil; syncutil.Sleep(ctx, pollInterval) {
 		tracker := early
 		if time.Since(began) >= ttl/3 {
 			tracker = due
@@ -48,18 +53,34 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 		lifetimes, _ := tracker.Read(ctx, client, key, []int64{lease})
 		switch l, known := lifetimes[lease]; {
 		case !known:
-		case l.Granted == 0 && expiring:
+		case l.Granted == 0 && last.Granted > 0 && last.Left == 0: // the lease expired
 			return false
 		case l.Granted == 0:
+			took := time.Since(began)
 			time.Sleep(stopGrace)
-			return time.Since(began) > slow
+			return isLate(took, ttl, last)
 		case l.Renewed && tracker == due:
+			late := isLate(time.Since(began), ttl, l)
 			time.Sleep(stopGrace)
 			granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
-			return granted > 0
+			return late || granted > 0
 		default:
-			expiring = l.Left == 0
+			last = l
 		}
 	}
 	return false
+}
+
+// isLate reports whether a holder that kept its lease for this long after the overwrite was slow to
+// stop. last is the latest read of that lease.
+//
+// A holder that has only just acquired its lock doesn't watch the key yet. It notices the loss at
+// its next check, which coincides with a keepalive and can be a third of the TTL away. Until then,
+// the only sign of a stuck holder is that it gives up on schedule while no check is due.
+func isLate(took, ttl time.Duration, last state.Lifetime) bool {
+	if took > max(slow, ttl/3+slack) {
+		return true
+	}
+	checking := last.Reset || last.Age < slack || last.Age > ttl/3-slack
+	return !checking && took > giveUp-pollInterval && took < giveUp+slack
 }

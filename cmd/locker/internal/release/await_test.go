@@ -133,6 +133,40 @@ func TestAwaitStop_ConnectedHolder(t *testing.T) {
 	}
 }
 
+// A holder that stops as soon as it notices the loss is not stuck, even if it notices late because
+// it has only just acquired the lock. One that takes as long as a stuck `locker run` is.
+func TestAwaitStop_Late(t *testing.T) {
+	// The holder's lease is older than its lock by idle, as after a wait in the queue.
+	stuck := func(ttl, idle, age, stopping time.Duration) (stuck bool) {
+		simnet.Run(t, func(t *testing.T) {
+			s := newScene(t, 1, ttl)
+			require.NoError(t, s.holder.Lock("other", "holder", nil).Err)
+			time.Sleep(idle)
+			r := s.holder.Lock("job", "holder", nil)
+			require.NoError(t, r.Err)
+			time.Sleep(age)
+			var holding sync.WaitGroup
+			defer holding.Wait()
+			holding.Go(func() {
+				<-r.Done
+				time.Sleep(stopping)
+				s.holder.Close()
+			})
+			stuck = awaitStop(s.operator.Etcd, "job", s.overwrite(t).Lease, ttl)
+		})
+		return stuck
+	}
+	for _, ttl := range []time.Duration{15 * time.Second, time.Minute} {
+		for age := time.Second / 2; age < ttl/3; age += time.Second {
+			for _, idle := range []time.Duration{0, 10 * ttl} {
+				require.False(t, stuck(ttl, idle, age, 100*time.Millisecond), "TTL %v, idle for %v, held for %v", ttl, idle, age)
+			}
+		}
+		require.True(t, stuck(ttl, 0, time.Second, giveUp), "TTL %v, a new holder", ttl)
+		require.True(t, stuck(ttl, 0, ttl+time.Second, giveUp), "TTL %v, an old holder", ttl)
+	}
+}
+
 // If the response to the overwrite is late, the resent request must not mistake the first request's
 // write for a new holder. A real new holder is left alone.
 func TestChange_Duplicate(t *testing.T) {
