@@ -14,8 +14,8 @@ var acquireCommand = command{
 Waits for the lock as locker run does, detaches it, and prints its fencing
 token. The lock stays held until someone releases it or its TTL expires. Your
 script is neither notified nor stopped when that happens, so prefer locker run
-for work that fits in one command. While it waits, acquire reports its progress
-on standard error.
+for work that fits in one command. While it waits, acquire reports its
+progress on standard error.
 
 If acquire fails, is interrupted or cannot write the token, it releases the
 lock and exits with an error. Run locker help for the exit statuses.`,

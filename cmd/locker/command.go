@@ -6,6 +6,7 @@ import (
 	"flag"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
@@ -32,7 +33,7 @@ type command struct {
 }
 
 func commands() []command {
-	return []command{runCommand, acquireCommand, listCommand, topCommand, watchCommand, getCommand, releaseCommand, checkCommand, versionCommand, completionCommand()}
+	return []command{runCommand, acquireCommand, extendCommand, listCommand, topCommand, watchCommand, getCommand, releaseCommand, checkCommand, versionCommand, completionCommand()}
 }
 
 func find(name string) (command, error) {
@@ -56,6 +57,7 @@ func find(name string) (command, error) {
 // synonyms maps other tools' subcommands to the ones to suggest instead. They are not aliases.
 var synonyms = map[string][]string{
 	"lock": {"run", "acquire"}, "exec": {"run"},
+	"renew": {"extend"}, "refresh": {"extend"},
 	"ls": {"list"}, "ps": {"list"}, "locks": {"list"},
 	"status": {"list", "check"}, "show": {"list", "get"}, "info": {"list", "get"},
 	"follow": {"watch"}, "tail": {"watch"},
@@ -119,6 +121,15 @@ func (in *invocation) onlyName(args []string) (string, error) {
 		return "", exit.Usagef("locker %s takes one name; see locker %[1]s -h", in.name)
 	}
 	return args[0], nil
+}
+
+// parseToken parses the value of a -token flag.
+func parseToken(text string) (int64, error) {
+	token, err := strconv.ParseInt(text, 0, 64)
+	if err != nil {
+		return 0, errors.New("must be a fencing token, such as the number that locker acquire prints")
+	}
+	return token, nil
 }
 
 // withName connects to etcd and calls f with the only argument, which is a lock name.

@@ -55,7 +55,7 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 
 func TestDispatch_Suggestions(t *testing.T) {
 	for line, want := range map[string]string{
-		"lsit": "list", "ls": "list", "LIST": "list", "lists": "list", "unlock a": "release", "relase a": "release", "rel": "release",
+		"lsit": "list", "ls": "list", "LIST": "list", "lists": "list", "unlock a": "release", "relase a": "release", "rel": "release", "renew": "extend",
 		"status": "list or locker check", "help rnu": "run", "hlep": "help", "wotch": "watch", "—version": "version",
 	} {
 		err := dispatch(strings.Fields(line))

@@ -112,7 +112,7 @@ const statusHelp = `EXIT STATUS
   69     etcd is unreachable or not responding
   70     any other error
   74     the lock was lost or about to be lost, so COMMAND was terminated or
-         never started
+         never started; extend: the lock has expired or has another token
   75     the lock is held by another client or by an enclosing locker run, or
          has changed hands since release's -token; see also run -busy-status
   77     etcd authentication failed or permission was denied

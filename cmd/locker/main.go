@@ -9,6 +9,7 @@
 //
 //	locker run NAME... -- COMMAND ARG...  run a command while holding locks
 //	locker acquire -ttl TIME NAME         acquire a lock that stays held after locker exits
+//	locker extend -token N NAME           restart the TTL of a lock from locker acquire
 //	locker list [PREFIX]                  list locks with their holders and waiters
 //	locker top [PREFIX]                   show a live view of locks, waiters and jobs
 //	locker watch NAME                     print a lock's holder whenever it changes

@@ -40,6 +40,8 @@ func TestCompletion(t *testing.T) {
 			}
 			for line, want := range map[string]string{
 				"locker re":                       "release",
+				"locker ex":                       "extend",
+				"locker extend -to":               "-token",
 				"locker run -busy":                "-busy-status",
 				"locker run -n":                   "-n",
 				"locker run -sh":                  "-shared",

@@ -1,8 +1,10 @@
 package command
 
 import (
+	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -23,6 +25,7 @@ func TestPermissions(t *testing.T) {
 	}{
 		{"run a -- echo ran", readWrite, "a a/.waiting/*", "ran"},
 		{"acquire -ttl 1h b", readWrite, "b b/.waiting/*", "\n"},
+		{"extend -token TOKEN detached", readWrite, "detached", ""},
 		{"run -n 2 a -- echo ran", readWrite, "a/.slots/*", "ran"},
 		{"run -s a -- echo ran", readWrite, "a/.rw/*", "ran"},
 		{"run -x a -- echo ran", readWrite, "a/.rw/*", "ran"},
@@ -58,9 +61,11 @@ func TestPermissions(t *testing.T) {
 	require.NoError(t, err)
 	defer holder.Close()
 	require.Equal(t, locker.Success, holder.Lock("locks/a", "the holder", nil).Msg)
+	token, err := holder.Lock("detached", "the holder", nil).Detach(ctx, time.Hour)
+	require.NoError(t, err)
 
 	for _, c := range cases { // in order: check needs the job that ran, and release frees the lock
-		p := start(t, endpoints, append([]string{"--user", c.args + ":secret", "--dial-timeout", "1m"}, strings.Fields(c.args)...)...)
+		p := start(t, endpoints, append([]string{"--user", c.args + ":secret", "--dial-timeout", "1m"}, replace(strings.Fields(c.args), "TOKEN", fmt.Sprint(token))...)...)
 		p.awaitOutput(t, c.want)
 		if !strings.HasPrefix(c.args, "watch") {
 			require.Zero(t, p.status(t), c.args)

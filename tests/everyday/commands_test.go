@@ -20,7 +20,7 @@ import (
 // checks exit statuses, JSON, lock names and values, and the state of etcd, but never the wording
 // of a message.
 type command struct {
-	line    string // the arguments, with NAME for the lock; `run` also gets a value and a job
+	line    string // the arguments, with placeholders NAME and TOKEN; `run` also gets a value and a job
 	variant string // tells rows with the same line apart
 
 	// begin runs a long-running command to its midpoint, where it holds, waits for or watches the
@@ -53,6 +53,8 @@ var commands = []command{
 		finish: steps(unblocked, detaches),
 	},
 	{line: acquireLine + " -try", variant: "behind a holder", finish: steps(blocked, exits(statusBusy), heldBy("", theirs))},
+	{line: "extend -token TOKEN NAME", finish: steps(rivalDetaches, exits(0), heldBy("", theirs))},
+	{line: "extend -token 1 NAME", variant: "of a lost lock", finish: exits(statusLost)},
 
 	{line: "list -json NAME", finish: steps(blocked, exits(0), printsJSON(object{Held: true, Value: theirs}))},
 	{line: "list -clients NAME", finish: steps(blocked, exits(0), prints("NAME", theirs))},
@@ -254,6 +256,18 @@ func rivalHolds(suffix, value string) step {
 		defer cancel()
 		return wrap("rival", in.trial.rival.LockWait(ctx, in.name+suffix, value, nil).Err)
 	}
+}
+
+// rivalDetaches has the rival acquire the lock and detach it.
+func rivalDetaches(in *invocation) error {
+	ctx, cancel := in.context()
+	defer cancel()
+	r := in.trial.rival.LockWait(ctx, in.name, theirs, nil)
+	err := r.Err
+	if err == nil {
+		in.token, err = r.Detach(ctx, time.Hour)
+	}
+	return wrap("rival", err)
 }
 
 func terminates(in *invocation) error {

@@ -114,6 +114,7 @@ type invocation struct {
 	*process // nil until start
 	trial    *commandTrial
 	name     string // the lock's name
+	token    int64  // the lock's fencing token, once it is detached
 	short    bool   // `locker run` uses shortTTL instead of its default
 
 	blocker     locker.Client // holds the lock that the command waits for or observes
@@ -139,7 +140,7 @@ func (in *invocation) start() (err error) {
 
 // spawn starts a command line as the service's user, on the network of the clients under test.
 func (in *invocation) spawn(line string) (*process, error) {
-	t, args := in.trial, strings.Fields(strings.ReplaceAll(line, "NAME", in.name))
+	t, args := in.trial, strings.Fields(strings.NewReplacer("NAME", in.name, "TOKEN", fmt.Sprint(in.token)).Replace(line))
 	argv := []string{t.binary, args[0]}
 	if args[0] == "run" {
 		argv = append(argv, "-value", ours)

@@ -1,0 +1,39 @@
+package main
+
+import (
+	"context"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+)
+
+var extendCommand = command{
+	name: "extend", synopsis: "-token N NAME",
+	summary:  "restart the TTL of a lock from locker acquire",
+	examples: acquireCommandExamples,
+	description: `
+Restarts the TTL of a detached lock, and prints nothing. Neither the length of
+the TTL nor the fencing token changes. Use it to check that a script still
+holds its lock, or call it in a loop to keep a lock with a short TTL.
+
+Exits with status 74, and changes nothing, if the lock has expired, was
+released, has any other token, or is not detached. After any other error, the
+lock may still be held, and it is safe to retry.`,
+	setUp: func(in *invocation) func([]string) error {
+		var token *int64 // nil without -token
+		in.own.Func("token", "the `number` that locker acquire printed (required)", func(text string) error {
+			n, err := parseToken(text)
+			token = &n
+			return err
+		})
+		return func(args []string) error {
+			if token == nil {
+				return exit.Usagef("-token is required; pass the number that locker acquire printed")
+			}
+			return in.withName(args, func(c *connect.Conn, name string) error {
+				_, err := c.Locks.Extend(context.Background(), name, *token)
+				return c.Explain(err)
+			})
+		}
+	},
+}
