@@ -3,8 +3,14 @@ package main
 import "github.com/PumpkinSeed/locker/cmd/locker/internal/run"
 
 const acquireCommandExamples = `
-token=$(locker acquire -ttl 2h -wait 30m deploy/web)
-locker release -force -token "$token" deploy/web`
+( set -e
+  token=$(locker acquire -ttl 2h -wait 30m deploy/web)
+  trap 'locker release -force -token "$token" \
+    -dial-timeout 1m -command-timeout 1m deploy/web' EXIT
+  trap 'exit 1' HUP INT TERM
+  ./deploy.sh
+  locker extend -token "$token" deploy/web    # fails if the lock was lost
+  smoke-test )`
 
 var acquireCommand = command{
 	name: "acquire", synopsis: "-ttl TIME [-wait TIME | -try] [-value TEXT] NAME",
@@ -16,6 +22,9 @@ token. The lock stays held until someone releases it or its TTL expires. Your
 script is neither notified nor stopped when that happens, so prefer locker run
 for work that fits in one command. While it waits, acquire reports its
 progress on standard error.
+
+Locks are not reentrant: a locker run or acquire with the same NAME waits for
+this lock, even in the script that holds it.
 
 If acquire fails, is interrupted or cannot write the token, it releases the
 lock and exits with an error. Run locker help for the exit statuses.`,

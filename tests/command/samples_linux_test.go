@@ -1,0 +1,174 @@
+package command
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// pageSample returns the first code block in docs/command.md that contains text.
+func pageSample(t *testing.T, text string) string {
+	t.Helper()
+	page, err := os.ReadFile(filepath.Join("..", "..", "docs", "command.md"))
+	require.NoError(t, err)
+	for _, block := range shownBlock.FindAllStringSubmatch(string(page), -1) {
+		if strings.Contains(block[2], text) {
+			return block[2]
+		}
+	}
+	require.FailNow(t, "no sample contains "+text)
+	return ""
+}
+
+// helpSample returns the examples in a subcommand's help.
+func helpSample(t *testing.T, command string) string {
+	t.Helper()
+	examples := regexp.MustCompile(`(?s)\nEXAMPLES\n(.*?)\nOPTIONS\n`)
+	return examples.FindStringSubmatch(expect(t, 0, examples.String(), "help", command))[1]
+}
+
+// A sampleDir is a directory in which samples run, with stubs for the programs that they call.
+type sampleDir struct {
+	dir, shell string
+	name       string // replaces the samples' lock names
+	endpoints  []string
+}
+
+func newSampleDir(t *testing.T, shell string) *sampleDir {
+	d := &sampleDir{dir: t.TempDir(), shell: shell, name: etcdtest.NewName(), endpoints: machines}
+	require.NoError(t, os.Symlink(program, filepath.Join(d.dir, "locker")))
+	d.stub(t, "smoke-test", "echo tested")
+	return d
+}
+
+// stub creates a program. A shell writes it, because a file that this process has open for writing
+// can't be executed until every child that was forked meanwhile has called exec.
+func (d *sampleDir) stub(t *testing.T, name, script string) {
+	t.Helper()
+	require.NoError(t, shell(`printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0"`, filepath.Join(d.dir, name), script).Run())
+}
+
+// awaitsProceed is the script of a stub that runs until proceed is called.
+const awaitsProceed = "echo ready; until [ -e proceed ]; do sleep 0.05; done"
+
+func (d *sampleDir) proceed(t *testing.T) {
+	require.NoError(t, os.WriteFile(filepath.Join(d.dir, "proceed"), nil, 0o600))
+}
+
+// start starts a sample, with its intervals shortened. Its process group is killed when the test
+// finishes.
+func (d *sampleDir) start(t *testing.T, sample string) *process {
+	t.Helper()
+	cmd := exec.Command(d.shell, "-c", strings.NewReplacer("deploy/web", d.name, "deploy/db", d.name+"-db", "nightly-backup", d.name,
+		"-ttl 2m", "-ttl 4s", "sleep 20", "sleep 0.5").Replace(sample))
+	cmd.Dir, cmd.Env = d.dir, []string{"CI_PIPELINE_ID=7", "PATH=" + d.dir + ":" + os.Getenv("PATH")}
+	p := launch(t, cmd, d.endpoints)
+	t.Cleanup(func() { unix.Kill(-p.Process.Pid, unix.SIGKILL) })
+	return p
+}
+
+// A pipeline fails if its work fails or its lock is lost. It releases its own lock, and no other,
+// and only after its work has stopped.
+func TestSample_Pipeline(t *testing.T) {
+	t.Parallel()
+	for what, sample := range map[string]string{
+		"page": pageSample(t, "acquire -ttl 2h"), "heartbeat": pageSample(t, "kill -0"), "help": helpSample(t, "acquire"),
+	} {
+		for _, shell := range []string{"sh", "bash"} {
+			t.Run(what+"/"+shell, func(t *testing.T) {
+				t.Parallel()
+				d := newSampleDir(t, shell)
+				ends := func(p *process, status int) {
+					t.Helper()
+					require.Equal(t, status, p.status(t))
+					require.NotContains(t, p.all(t), "tested")
+				}
+				d.stub(t, "deploy.sh", "exit 3")
+				ends(d.start(t, sample), 3)
+				expect(t, 1, "", "get", d.name)
+
+				// The step signals the script, and then checks that the lock is still held.
+				d.stub(t, "deploy.sh", "kill $PPID; locker run -wait 0.5 "+d.name+" -- true; echo status $?")
+				p := d.start(t, sample)
+				ends(p, 1)
+				require.Contains(t, p.all(t), "status 75")
+				expect(t, 1, "", "get", d.name)
+
+				d.stub(t, "deploy.sh", "locker release -force "+d.name+" && locker acquire -ttl 1m -value next "+d.name)
+				ends(d.start(t, sample), 75)
+				expect(t, 0, "is held by next", "release", "-force", d.name)
+			})
+		}
+	}
+}
+
+// A pipeline releases its lock even if etcd is unreachable for longer than the default timeouts.
+func TestSample_PipelineOutage(t *testing.T) {
+	t.Parallel()
+	d, n := newSampleDir(t, "sh"), etcdtest.NewNetwork(t, machines)
+	d.endpoints = n.Endpoints()
+	d.stub(t, "deploy.sh", "")
+	d.stub(t, "smoke-test", awaitsProceed)
+	p := d.start(t, pageSample(t, "acquire -ttl 2h"))
+	p.awaitOutput(t, "ready")
+	n.Swallow()
+	d.proceed(t)
+	time.Sleep(6 * time.Second) // the length of the outage
+	n.Heal()
+	require.Zero(t, p.status(t))
+	expect(t, 1, "", "get", d.name)
+}
+
+// The heartbeat keeps the lock beyond its TTL, even after a failed extend. Once the script is
+// killed, the loop exits and the lock expires.
+func TestSample_Heartbeat(t *testing.T) {
+	t.Parallel()
+	d, l := newSampleDir(t, "sh"), newLife(t)
+	require.NoError(t, os.Remove(filepath.Join(d.dir, "locker")))
+	d.stub(t, "locker", `[ "$1" = extend ] && mkdir failed && exit 69; exec `+program+` "$@"`)
+	d.stub(t, "deploy.sh", awaitsProceed)
+	p := d.start(t, l.script()+pageSample(t, "kill -0"))
+	p.awaitOutput(t, "ready")
+	expect(t, 75, "pipeline 7", "run", "-wait", "6s", d.name, "--", "true")
+
+	require.NoError(t, p.Process.Kill())
+	d.proceed(t)
+	etcdtest.ReceiveWithin(t, l.over, soon)
+	expect(t, 0, "", "run", d.name, "--", "true")
+}
+
+// Resuming a job whose pause has already ended doesn't kill the run that has started since.
+func TestSample_Resume(t *testing.T) {
+	t.Parallel()
+	d := newSampleDir(t, "sh")
+	pause, resume, _ := strings.Cut(pageSample(t, "paused for"), "\n")
+	p := d.start(t, pause+"\n"+awaitsProceed+"\n"+resume)
+	p.awaitOutput(t, "ready")
+	expect(t, 0, "paused for", "release", "-force", d.name)
+	hold(t, "-value", "the job", d.name)
+	d.proceed(t)
+	require.Equal(t, 75, p.status(t))
+	expect(t, 0, "^the job\n$", "get", d.name)
+}
+
+// The example with two locks passes on a single fencing token, and stops if its first step fails.
+func TestSample_Fence(t *testing.T) {
+	t.Parallel()
+	d := newSampleDir(t, "sh")
+	t.Cleanup(func() { forget(t, d.name) })
+	d.stub(t, "backup", "")
+	d.stub(t, "roll-out", "echo rolled out")
+	d.stub(t, "migrate", `locker list -json `+d.name+`-db | grep -q "\"token\":$2," && echo fenced; exit 3`)
+	p := d.start(t, helpSample(t, "run"))
+	require.Equal(t, 3, p.status(t))
+	require.Equal(t, "fenced\n", p.all(t))
+}
