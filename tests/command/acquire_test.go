@@ -50,7 +50,7 @@ func TestAcquire(t *testing.T) {
 	expect(t, 1, "is free", "release", "-force", "-token", token, name)
 }
 
-// Even without a terminal, a wait is reported on standard error. Standard output has only the token.
+// Even without a terminal, a wait is reported on standard error, apart from the token.
 func TestAcquire_Progress(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()

@@ -53,7 +53,7 @@ var commands = []command{
 		finish: steps(unblocked, detaches),
 	},
 	{line: acquireLine + " -try", variant: "behind a holder", finish: steps(blocked, exits(statusBusy), heldBy("", theirs))},
-	{line: "extend -token TOKEN NAME", finish: steps(rivalDetaches, exits(0), heldBy("", theirs))},
+	{line: "extend -token TOKEN NAME", finish: steps(rivalDetaches, exits(0), rivalReleases)},
 	{line: "extend -token 1 NAME", variant: "of a lost lock", finish: exits(statusLost)},
 
 	{line: "list -json NAME", finish: steps(blocked, exits(0), printsJSON(object{Held: true, Value: theirs}))},
@@ -268,6 +268,13 @@ func rivalDetaches(in *invocation) error {
 		in.token, err = r.Detach(ctx, time.Hour)
 	}
 	return wrap("rival", err)
+}
+
+// rivalReleases expects the detached lock to still have its token, and releases it.
+func rivalReleases(in *invocation) error {
+	ctx, cancel := in.context()
+	defer cancel()
+	return wrap("rival", in.trial.rival.Release(ctx, in.name, in.token))
 }
 
 func terminates(in *invocation) error {

@@ -76,8 +76,8 @@ func TestRunOnce_KilledBySignal(t *testing.T) {
 	}
 }
 
-// If background jobs had to be terminated, the tick is skipped even if etcd is briefly unresponsive.
-// The record keeps the last success, and shows the failure and the next tick.
+// If background jobs had to be terminated, the tick is skipped even if etcd is briefly
+// unresponsive. The record keeps the last success, and shows the failure and the next tick.
 func TestRunOnce_CutShort(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const day = 24 * time.Hour
