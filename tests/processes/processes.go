@@ -27,8 +27,9 @@ func Run(t *testing.T) (outputs []string) {
 	for i := range parts {
 		running.Go(func() {
 			process := exec.CommandContext(t.Context(), os.Args[0], append(os.Args[1:], "-test.v", "-test.run=^"+t.Name()+"$", fmt.Sprintf("-part=%d/%d", i, parts))...)
-			// Most goroutines are short-lived, so larger initial stacks save a third of the time.
-			process.Env = append([]string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1"}, os.Environ()...)
+			// Most goroutines are short-lived, so larger initial stacks save a third of the time. A
+			// test can put its seed in a goroutine label, for the traceback of a crash.
+			process.Env = append([]string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1,tracebacklabels=1"}, os.Environ()...)
 			output, err := process.CombinedOutput()
 			if outputs[i] = string(output); err != nil {
 				t.Errorf("%v\n%s", err, output)
