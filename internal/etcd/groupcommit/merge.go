@@ -1,6 +1,8 @@
 package groupcommit
 
 import (
+	"context"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
@@ -29,6 +31,30 @@ const (
 	maxMerged = 40
 )
 
+type eagerKey struct{}
+
+// MergeEagerly returns a context that makes [New] return a Committer with one lane that merges
+// every group. It lets a simulation with a few callers test merging. The groups must stay small.
+func MergeEagerly(ctx context.Context) context.Context {
+	return context.WithValue(ctx, eagerKey{}, true)
+}
+
+// mergeLimit returns the size limit for the merged transactions of a group with n mergeable
+// operations, or 0 if they shouldn't be merged.
+//
+// etcd's limit on operations applies to the number of parts plus the size of each part; see MaxOps.
+// Merging lowers the number of parts, and a merged part may use only the room that this frees. Its
+// size is therefore also capped at the number of mergeable operations.
+func (c *Committer) mergeLimit(n int) int {
+	switch {
+	case c.eager:
+		return maxMerged
+	case n >= largeGroup && c.run.Load() >= longRun:
+		return min(n, maxMerged)
+	}
+	return 0
+}
+
 // A Reads function builds the else branch of a transaction. The branch may only read keys that the
 // transaction compares, so that it needs no other permissions. The function may be called from
 // another goroutine, even after the caller has given up.
@@ -55,24 +81,21 @@ func countMergeable(group []*pendingTxn) (n int) {
 // A part is a set of operations that share one of a group's nested transactions.
 type part []*pendingTxn
 
-// partition divides a group into parts. If merge is false, each operation is a separate part.
-func partition(group []*pendingTxn, merge bool) []part {
+// partition divides a group into parts. It merges operations into parts of up to mergeLimit in
+// size. If that limit is 0, each operation is a separate part.
+func partition(group []*pendingTxn, mergeLimit int) []part {
 	var parts []part
 	var mergeable []*pendingTxn
 	for i, p := range group {
-		if merge && p.reads != nil {
+		if mergeLimit > 0 && p.reads != nil {
 			mergeable = append(mergeable, p)
 		} else {
 			parts = append(parts, group[i:i+1])
 		}
 	}
-	// etcd's limit on operations applies to the number of parts plus the size of each part; see
-	// MaxOps. Merging lowers the number of parts, and a merged part may use only the room that this
-	// frees. Its size is therefore also capped at the number of mergeable operations.
-	most := min(len(mergeable), maxMerged)
 	for len(mergeable) > 0 {
 		n, size := 1, mergeable[0].size()
-		for ; n < len(mergeable) && size+mergeable[n].size() <= most; n++ {
+		for ; n < len(mergeable) && size+mergeable[n].size() <= mergeLimit; n++ {
 			size += mergeable[n].size()
 		}
 		parts, mergeable = append(parts, mergeable[:n]), mergeable[n:]

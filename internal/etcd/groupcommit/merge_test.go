@@ -199,6 +199,8 @@ func TestMerge_ErrorReachesOnlyItsCaller(t *testing.T) {
 // Whatever the mix of operations, each is sent once, and a full group stays within etcd's limit.
 func TestPartition_FitsEtcdsLimit(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
+	var busy Committer
+	busy.run.Store(longRun)
 	for n := range MaxOps + 1 {
 		for least := 1; least <= 3; least++ {
 			var group []*pendingTxn
@@ -213,7 +215,7 @@ func TestPartition_FitsEtcdsLimit(t *testing.T) {
 				group = append(group, p)
 			}
 			random.Shuffle(MaxOps, func(i, j int) { group[i], group[j] = group[j], group[i] })
-			req := nest(partition(group, true))
+			req := nest(partition(group, busy.mergeLimit(n)))
 			require.Equal(t, slices.Sorted(slices.Values(keys)), slices.Sorted(slices.Values(putKeys(req))))
 			for _, op := range req.Success {
 				nested := op.GetRequestTxn()
