@@ -116,18 +116,17 @@ func (u *user) checkContended(h *hold, asked time.Time, contended <-chan struct{
 	if kind == "reader" {
 		waiters = q.waiting
 	}
+	stuck := false
 	for _, l := range u.locks {
-		// A waiter may be stuck behind a holder in its own client.
-		if u.queueOf(l) == q && l.lossUnnoticed() {
-			return
-		}
+		stuck = stuck || u.queueOf(l) == q && l.lossUnnoticed()
 	}
 	for _, w := range q.waits {
 		since, waiting := waiters[w.user]
 		if !waiting || !w.ended.IsZero() || !w.wants(h) || !w.user.client.closing.IsZero() {
 			continue
 		}
-		if missed := min(time.Since(since), time.Since(asked), time.Since(q.parted), u.settledFor()); missed > u.signalLimit() {
+		missed := min(time.Since(since), time.Since(asked), u.settledFor())
+		if missed > u.signalLimit() && u.unless(unnoticedLoss, stuck) && u.unless(smallerWaiter, time.Since(q.parted) <= u.signalLimit()) {
 			u.broken("client %s: Contended of the %s %s is open, but user %s has waited for %v", u.client.name, kind, h.lock.name, w.user.name, missed)
 		}
 	}

@@ -97,11 +97,11 @@ func (s *simulation) count(method string, err error) {
 }
 
 // checkError checks that a call failed only because it was canceled or its client was closed. It
-// applies once the simulation has settled, unless a member is down or the call was unlucky.
+// applies once the simulation has settled.
 func (u *user) checkError(c *call, method, name string, err error) {
 	canceled := c.canceled && (errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded))
 	closed := !u.client.closing.IsZero() && errors.Is(err, locker.ErrClosed)
-	if err != nil && !canceled && !closed && u.settled() && !u.gentle && !u.unlucky(err) {
+	if err != nil && !canceled && !closed && u.inexcusable(err) && u.unless(frozenLeader, u.gentle) {
 		u.broken("client %s: %s of %s failed although etcd is responding: %v", u.client.name, method, name, err)
 	}
 }
@@ -365,7 +365,10 @@ func (s *simulation) checkPromise(l *lockState, v *version) {
 // the version that Detach was called for, keep the value, and leave the queue alone.
 func (s *simulation) checkMove(l *lockState, events []*mvccpb.Event) {
 	v := l.now
-	inQueue := func(e *mvccpb.Event) bool { return strings.HasPrefix(string(e.Kv.Key), l.name+queueInfix) }
+	inQueue := func(e *mvccpb.Event) bool {
+		id, queued := strings.CutPrefix(string(e.Kv.Key), l.name+queueInfix)
+		return queued && s.unless(sharedCommit, e.Type == mvccpb.DELETE && s.owners[leaseOf(id)] == s.owners[v.lease])
+	}
 	s.detached[v.lease] = append(s.detached[v.lease], lockToken{l.name, v.revision})
 	switch d := s.detachments[acquisition{l.name, v.value}]; {
 	case d == nil:
@@ -382,7 +385,7 @@ func (s *simulation) checkMove(l *lockState, events []*mvccpb.Event) {
 }
 
 // checkHandoff checks that a detached lock is handed off only to the first waiter. An external
-// write is excused, and so is the order of a queue that a recent restore brought back.
+// write is excused.
 func (s *simulation) checkHandoff(l *lockState) {
 	v := l.now
 	if v.previous.excused {
@@ -394,7 +397,7 @@ func (s *simulation) checkHandoff(l *lockState) {
 		s.broken("the detached lock %s went to client %s, which was not waiting", l.name, s.owners[v.lease])
 	}
 	for lease, entered := range l.queue {
-		if entered < left.entered && time.Since(s.restoredAt) > s.recoveryTime() {
+		if entered < left.entered && s.unless(restoredQueue, s.recentlyRestored()) {
 			s.broken("the detached lock %s went to client %s ahead of client %s", l.name, s.owners[v.lease], s.owners[lease])
 		}
 	}
