@@ -98,6 +98,18 @@ func every(d time.Duration) func(time.Time) time.Time {
 	return func(t time.Time) time.Time { return t.Truncate(time.Second).Add(d) }
 }
 
+// If the clock is set back, the replica reviews the record right away, instead of when the clock
+// has caught up with the planned review.
+func TestReview_ClockSetBack(t *testing.T) {
+	var s store
+	r := New(at(day, 9*time.Hour), epoch)
+	s.serve(&r, 0, 3*time.Hour)
+	now := epoch.Add(3*time.Hour - time.Minute)
+	require.Equal(t, Wait, r.At(now).Decide(now).Action)
+	now = now.Add(-2 * time.Hour)
+	require.Equal(t, Read, r.At(now).Decide(now).Action)
+}
+
 // A schedule changes on Wednesday at 16:10. The next run is at the new schedule's next tick, even
 // if the service restarts before then, or is down at that time.
 func TestScheduleChanges(t *testing.T) {

@@ -38,6 +38,7 @@ type virtualCluster struct {
 	networks [groups]valve
 	life     context.Context // canceled when the test is over
 	timers   sync.WaitGroup
+	streams  atomic.Int64 // how many streams the clients under test have open
 
 	// A member finishes a login or a write even if the client has given up.
 	applying  chan struct{} // full while the cluster applies a write
@@ -292,6 +293,10 @@ func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 
 func (h handler) stream(server any, s grpc.ServerStream, info *grpc.StreamServerInfo, serve grpc.StreamHandler) (err error) {
 	defer func() { h.record(s.Context(), info.FullMethod, err) }()
+	if h.group == subjects {
+		h.cluster.streams.Add(1)
+		defer h.cluster.streams.Add(-1)
+	}
 	return serve(server, serverStream{s, h.checkToken(s.Context()), h, info.FullMethod})
 }
 

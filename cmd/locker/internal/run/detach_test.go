@@ -83,6 +83,22 @@ func TestDetach_Signal(t *testing.T) {
 	}
 }
 
+// After a signal, acquire doesn't wait out an outage to undo the Detach.
+func TestDetach_SignalDuringAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server, signals := lockertest.NewServer(t), make(chan os.Signal, 1)
+		c := new(connect.Settings).NewConn(server.NewClient())
+		h := &held{Conn: c, reports: []locker.Report{c.Locks.Lock("a", "ci", nil)}, signals: signals}
+		server.Freeze()
+		time.AfterFunc(time.Second, func() { signals <- syscall.SIGTERM })
+		began := time.Now()
+		require.Equal(t, exit.BySignal(syscall.SIGTERM), h.detach("a", time.Hour, io.Discard))
+		require.Equal(t, time.Second+cleanupTimeout, time.Since(began))
+		server.Thaw()
+		time.Sleep(undoTimeout) // lets the abandoned cleanup finish
+	})
+}
+
 // An outage that outlasts two request timeouts doesn't leave the lock behind, whether it begins
 // before or after etcd has detached the lock.
 func TestDetach_Outage(t *testing.T) {
