@@ -13,6 +13,9 @@
 // oldest supported client, which honors it, compile the same files in the root module:
 //
 //	go test ./tests/everyday/*.go -run TestVirtual
+//
+// With -overlay "$(go run -C tests ./replay)", as in CI, a cell of TestVirtual does exactly the same
+// in every run with the same -seed.
 package everyday
 
 import (
@@ -58,21 +61,25 @@ func TestVirtual(t *testing.T) {
 			for _, ttl := range ttls {
 				t.Run(fmt.Sprintf("%s/%s/%v", situation.name, setup.name, ttl), func(t *testing.T) {
 					t.Parallel()
-					simnet.Run(t, func(t *testing.T) {
-						w := newWorld(t, newVirtualCluster(t, situation), setup.password)
-						w.duration, w.spread = ttl+time.Second, ttl/2 // covers every phase of the keepalive cycle
-						var trials []*trial
-						for _, call := range calls {
-							if regexp.MustCompile(*rows).MatchString(call.name) {
-								trials = append(trials, &trial{world: w, call: call, setup: setup, ttl: ttl})
-							}
-						}
-						w.run(situation, trials)
+					simnet.Replay(t.Name(), *seed, func() {
+						simnet.Run(t, func(t *testing.T) { testCell(t, situation, setup, ttl) })
 					})
 				})
 			}
 		}
 	}
+}
+
+func testCell(t *testing.T, situation situation, setup setup, ttl time.Duration) {
+	w := newWorld(t, newVirtualCluster(t, situation), setup.password)
+	w.duration, w.spread = ttl+time.Second, ttl/2 // covers every phase of the keepalive cycle
+	var trials []*trial
+	for _, call := range calls {
+		if regexp.MustCompile(*rows).MatchString(call.name) {
+			trials = append(trials, &trial{world: w, call: call, setup: setup, ttl: ttl})
+		}
+	}
+	w.run(situation, trials)
 }
 
 // TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full,
