@@ -29,6 +29,7 @@ jobs:
           - alerts controller packages
           - clients newest
           - compat
+          - command-race
           - versions
           - everyday-full
           - simulations
@@ -45,4 +46,5 @@ jobs:
           go-version: 1.26.x
           check-latest: true
           cache: false # leaves the repository's cache quota to ci.yml
+      - uses: ./.github/actions/test-tools
       - run: bash .ci/run ${{ matrix.steps }}

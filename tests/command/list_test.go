@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -25,6 +26,9 @@ func onScreen(t *testing.T, args ...string) string {
 // output, the script still gets the table.
 func TestList_Watched(t *testing.T) {
 	t.Parallel()
+	if runtime.GOOS != "linux" {
+		t.Skip("locker needs /proc to recognize watch(1)")
+	}
 	bash, err := exec.LookPath("bash")
 	require.NoError(t, err)
 	watch := filepath.Join(t.TempDir(), "watch")

@@ -3,7 +3,6 @@ package command
 import (
 	"fmt"
 	"os"
-	"os/exec"
 	"os/signal"
 	"path/filepath"
 	"strings"
@@ -16,11 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
-
-func (p *process) awaitOutput(t *testing.T, text string) {
-	t.Helper()
-	etcdtest.EventuallyWithin(t, soon, "the process prints "+text, func() bool { return strings.Contains(p.output.String(), text) })
-}
 
 // Signals are forwarded to the command's whole process group. The guard survives the signals that
 // systemd may send to every process in a service.
@@ -175,18 +169,6 @@ func onTerminal(t *testing.T, args ...string) (p *process, write func(string)) {
 	}
 }
 
-// launchOn starts a program in a new session, with slave as its controlling terminal.
-func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
-	t.Helper()
-	cmd := exec.Command(argv[0], argv[1:]...)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
-	p := launch(t, cmd, machines)
-	p.output.read(master)
-	slave.Close()
-	return p
-}
-
 // A command can read from /dev/tty even if its standard input is redirected.
 func TestTerminal_DevTTY(t *testing.T) {
 	t.Parallel()
@@ -275,17 +257,4 @@ func TestTerminal_Settings(t *testing.T) {
 		lines := strings.Split(strings.ReplaceAll(p.all(t), "\r", ""), "\n")
 		require.Contains(t, lines, settings+".")
 	}
-}
-
-// newTerminal returns both ends of a pseudoterminal.
-func newTerminal(t *testing.T) (master, slave *os.File) {
-	t.Helper()
-	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
-	require.NoError(t, err)
-	require.NoError(t, unix.IoctlSetPointerInt(int(master.Fd()), unix.TIOCSPTLCK, 0))
-	number, err := unix.IoctlGetInt(int(master.Fd()), unix.TIOCGPTN)
-	require.NoError(t, err)
-	slave, err = os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	require.NoError(t, err)
-	return master, slave
 }

@@ -38,6 +38,9 @@ func copyProgram(t *testing.T) (path string) {
 // other files.
 func TestStart_EmptyImage(t *testing.T) {
 	t.Parallel()
+	if *raceBinary {
+		t.Skip("the race detector needs cgo")
+	}
 	unshare := []string{"--user", "--map-root-user", "chroot"}
 	if out, err := exec.Command("unshare", append(unshare, "/", "true")...).CombinedOutput(); err != nil {
 		t.Skipf("namespaces are unavailable: %v: %s", err, out)

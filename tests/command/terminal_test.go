@@ -1,0 +1,33 @@
+package command
+
+import (
+	"os"
+	"os/exec"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+// newTerminal returns both ends of a pseudoterminal.
+func newTerminal(t *testing.T) (master, slave *os.File) {
+	t.Helper()
+	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	require.NoError(t, err)
+	slave, err = os.OpenFile(unlockTerminal(t, int(master.Fd())), os.O_RDWR|unix.O_NOCTTY, 0)
+	require.NoError(t, err)
+	return master, slave
+}
+
+// launchOn starts a program in a new session, with slave as its controlling terminal.
+func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
+	t.Helper()
+	cmd := exec.Command(argv[0], argv[1:]...)
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
+	p := launch(t, cmd, machines)
+	p.output.read(master)
+	slave.Close()
+	return p
+}
