@@ -6,8 +6,11 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
@@ -15,6 +18,7 @@ import (
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/simnet"
 )
 
 // detachTTLs are the TTLs of detached locks. Some need rounding, and the last two outlast the
@@ -101,7 +105,7 @@ func (s *simulation) count(method string, err error) {
 func (u *user) checkError(c *call, method, name string, err error) {
 	canceled := c.canceled && (errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded))
 	closed := !u.client.closing.IsZero() && errors.Is(err, locker.ErrClosed)
-	if err != nil && !canceled && !closed && u.inexcusable(err) && u.unless(frozenLeader, u.gentle) {
+	if err != nil && !canceled && !closed && u.inexcusable(err) {
 		u.broken("client %s: %s of %s failed although etcd is responding: %v", u.client.name, method, name, err)
 	}
 }
@@ -397,7 +401,7 @@ func (s *simulation) checkHandoff(l *lockState) {
 		s.broken("the detached lock %s went to client %s, which was not waiting", l.name, s.owners[v.lease])
 	}
 	for lease, entered := range l.queue {
-		if entered < left.entered && s.unless(restoredQueue, s.recentlyRestored()) {
+		if entered < left.entered {
 			s.broken("the detached lock %s went to client %s ahead of client %s", l.name, s.owners[v.lease], s.owners[lease])
 		}
 	}
@@ -505,4 +509,52 @@ func (o *operator) revokeDetached() {
 			m.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease})
 		})
 	}
+}
+
+// The janitor deletes a leftover queue entry while its client detaches the same lock. If the client
+// is busy, one group commit can carry both writes, and checkMove must accept that.
+func TestCheckMove_Janitor(t *testing.T) {
+	const latency = 5 * time.Millisecond
+	shared := 0
+	for after := time.Duration(0); after < 20*latency; after += latency / 20 {
+		synctest.Test(t, func(t *testing.T) {
+			s := &simulation{history: history{start: time.Now()}, rules: newRules(), habits: habits{ttl: 5 * time.Second, merges: true}}
+			s.cluster = memetcd.New(memetcd.Config{Members: members, Committed: s.committed})
+			s.net = simnet.New(s.cluster, 1)
+			s.net.Granted = s.granted
+			c := &client{name: "c", traits: traits{latency: latency}}
+			require.True(t, s.connect(c))
+			defer func() {
+				c.Close()
+				c.etcd.Close()
+				time.Sleep(time.Second) // let the last messages arrive
+				s.cluster.Close()
+			}()
+
+			ctx, cancel := context.WithTimeout(t.Context(), latency/2)
+			defer cancel()
+			require.Error(t, c.TryLock(ctx, "a", "unacknowledged").Err) // alerts the janitor
+			time.Sleep(latency)
+			r := c.Lock("a", "v", nil)
+			require.Equal(t, locker.Success, r.Msg)
+			held := s.lock("a").now
+			s.detachments[acquisition{"a", "v"}] = &detachment{client: c, from: held}
+			_, err := s.cluster.Leader().Put(t.Context(), &pb.PutRequest{Key: []byte(keys.Entry("a", held.lease)), Value: []byte("late"), Lease: held.lease})
+			require.NoError(t, err)
+			for range 2 {
+				go func() {
+					for _, err := c.Get("a"); err == nil; _, err = c.Get("a") {
+					}
+				}()
+			}
+			time.Sleep(after)
+			_, err = r.Detach(t.Context(), time.Minute)
+			require.NoError(t, err)
+			s.mu.Lock()
+			defer s.mu.Unlock()
+			require.Empty(t, s.violations)
+			shared += s.exempted[sharedCommit]
+		})
+	}
+	require.NotZero(t, shared, "the two writes never shared a commit")
 }
