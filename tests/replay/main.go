@@ -9,7 +9,8 @@
 // and doesn't affect the scheduling of other tests.
 //
 // If the patches don't fit the installed Go release, replay says so and leaves them out. The tests
-// then run as they do without an overlay.
+// then run as they do without an overlay. That includes a toolchain in the module cache, whose
+// files the go command refuses to replace.
 //
 // With -delays, the overlay also makes the library's goroutines pause at random, as they might on a
 // busy machine; see delays.go. That works with tests/explore too.
@@ -37,20 +38,20 @@ func main() {
 	log.SetPrefix("replay: ")
 	delays := flag.Bool("delays", false, "make the library's goroutines pause at random")
 	flag.Parse()
-	path, err := generate(*delays)
+	goroot, err := goCommand("env", "GOROOT")
+	if err != nil {
+		log.Fatal(err)
+	}
+	path, err := generate(goroot, *delays)
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(path)
 }
 
-// generate writes the overlay and returns its path.
-func generate(delays bool) (path string, err error) {
+// generate writes the overlay for the Go installation in goroot, and returns its path.
+func generate(goroot string, delays bool) (path string, err error) {
 	root, err := filepath.Abs("..") // go run -C tests runs this command in the tests directory
-	if err != nil {
-		return "", err
-	}
-	goroot, err := goCommand("env", "GOROOT")
 	if err != nil {
 		return "", err
 	}

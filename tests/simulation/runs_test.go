@@ -119,6 +119,11 @@ func (r run) report(t *testing.T, h *history, scenario string) {
 		r.seed, strings.Join(h.violations, "\n"), scenario, strings.Join(h.log[max(0, h.firstViolation-lines):h.firstViolation], "\n"), path, how, r.command())
 }
 
+// replayed is like synctest.Test, but repeatable with the overlay, for a test that takes no seed.
+func replayed(t *testing.T, test func(*testing.T)) {
+	simnet.Replay(t.Name(), *firstSchedule, func() { synctest.Test(t, test) })
+}
+
 // A history records the events of a run. The mutex of the struct that embeds it guards it.
 type history struct {
 	start          time.Time // constant during the run

@@ -6,7 +6,6 @@ import (
 	"math/rand/v2"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -35,7 +34,7 @@ func TestYear(t *testing.T) {
 			}
 		},
 	}
-	synctest.Test(t, func(t *testing.T) {
+	replayed(t, func(t *testing.T) {
 		time.Sleep(time.Until(time.Date(2000, 3, 24, 12, 0, 0, 0, time.UTC)))
 		server, r := lockertest.NewServer(t), rand.New(rand.NewPCG(1, 2))
 		var mu sync.Mutex // guards runs
