@@ -133,6 +133,7 @@ func TestSample_Share_WorkFails(t *testing.T) {
 		ctx, stop := context.WithTimeout(t.Context(), 8*time.Second)
 		defer stop()
 		var attempts atomic.Int64
+		var err error
 		workOn := func(ctx context.Context, partition int, _ int64) error {
 			if partition > 0 {
 				<-ctx.Done()
@@ -142,7 +143,6 @@ func TestSample_Share_WorkFails(t *testing.T) {
 			time.Sleep(time.Millisecond)
 			return errDatabase
 		}
-		var err error
 		// Copied from docs/recipes.md and example_test.go:
 		err = client.Share(ctx, "example/share", replica, 1024, func(ctx context.Context, partition int, token int64) error {
 			// Keep working until the partition is reassigned or lost.

@@ -14,7 +14,7 @@
 //
 //	go test ./tests/everyday/*.go -run TestVirtual
 //
-// With -overlay "$(go run -C tests ./replay)", as in CI, a cell of TestVirtual does exactly the same
+// With -overlay "$(go run -C tests ./replay)", as in CI, a cell of TestVirtual has the same history
 // in every run with the same -seed.
 package everyday
 
