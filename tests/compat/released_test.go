@@ -19,6 +19,7 @@ import (
 // changed lists the tests of the previous release that the current code may fail, and why. Each has
 // a current version with the same name.
 var changed = map[string]string{
+	"TestDetached":    "releasing a detached lock by its token now says that it was released",
 	"TestHelp":        "the help is now wrapped at 80 columns, so it has more lines",
 	"TestOnce":        rewordedSkip,
 	"TestOnce_Every":  rewordedSkip,
