@@ -5,6 +5,7 @@ import (
 	"go/token"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -39,6 +40,30 @@ func TestNoLocksBehindTheFacade(t *testing.T) {
 		for _, path := range imports(t, folder) {
 			if strings.HasPrefix(path, module) {
 				require.Regexp(t, `/internal/(etcd/.*|syncutil|userfile)$`, path, folder)
+			}
+		}
+	}
+}
+
+// Each subpackage imports only those in earlier layers. The order is the one that package request
+// documents.
+func TestSubpackagesImportOneWay(t *testing.T) {
+	layers := [][]string{
+		{"creds", "failure"}, {"member"}, {"retry"}, {"login"}, {"trust"}, {"dial"}, {"request"}, {"lease", "watch", "groupcommit"},
+	}
+	entries, err := os.ReadDir(".")
+	require.NoError(t, err)
+	for _, entry := range entries {
+		if entry.IsDir() {
+			require.Contains(t, slices.Concat(layers...), entry.Name(), "every subpackage needs a layer")
+		}
+	}
+	for i, layer := range layers {
+		for _, folder := range layer {
+			for _, path := range imports(t, folder) {
+				if name, ok := strings.CutPrefix(path, module+"/internal/etcd/"); ok {
+					require.Contains(t, slices.Concat(layers[:i]...), name, "%s imports %s", folder, name)
+				}
 			}
 		}
 	}

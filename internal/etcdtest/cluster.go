@@ -30,8 +30,9 @@ type Options struct {
 	Dir        string   // for data and logs, which are kept; default a temporary directory
 	Heartbeat  time.Duration
 	Election   time.Duration
-	Partitions bool     // enables Isolate and Join
-	Flags      []string // extra etcd flags for every member
+	Partitions bool          // enables Isolate and Join
+	Delay      time.Duration // added to traffic between members, in each direction
+	Flags      []string      // extra etcd flags for every member
 }
 
 func (o Options) args() []string {
@@ -46,6 +47,7 @@ func (o Options) args() []string {
 	add("dir", o.Dir, o.Dir != "")
 	add("heartbeat", o.Heartbeat.String(), o.Heartbeat != 0)
 	add("election", o.Election.String(), o.Election != 0)
+	add("delay", o.Delay.String(), o.Delay != 0)
 	add("partitions", "true", o.Partitions)
 	return append(append(args, "--"), o.Flags...)
 }

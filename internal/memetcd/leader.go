@@ -26,6 +26,7 @@ const (
 // be held.
 func (c *Cluster) noticeLeader() {
 	for _, m := range c.members {
+		m.confirming = m.confirming && !m.reachesLeader()
 		switch lost := !m.paused && (m.isolated || !c.canCommit()); {
 		case lost && m.eviction == nil:
 			m.lostLeader = time.Now()
@@ -83,12 +84,14 @@ func (m *Member) AdmitStream(ctx context.Context, serve func(context.Context) er
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	m.cluster.mu.Lock()
-	m.needLeader[ctx] = cancel
+	m.admitted++
+	number := m.admitted
+	m.needLeader[number] = cancel
 	m.cluster.mu.Unlock()
 	err := serve(ctx)
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
-	delete(m.needLeader, ctx)
+	delete(m.needLeader, number)
 	if cause := context.Cause(ctx); cause == rpctypes.ErrGRPCNoLeader {
 		return cause
 	}
@@ -140,14 +143,16 @@ func (m *Member) propose(ctx context.Context) error {
 }
 
 // confirmRead is like [Member.awaitLeader] for a linearizable read. Unlike a proposal, a read is
-// never lost: the member repeats its question to the leader, and if another one is elected
-// meanwhile, it promptly tells the client to retry.
+// never lost. The member asks the leader about one batch of reads at a time, and repeats its
+// question until it gets a response. If another leader is elected meanwhile, it promptly tells the
+// client of the first read to retry. Reads that arrived later are in the next batch, and succeed.
 func (m *Member) confirmRead(ctx context.Context) error {
 	if err := m.awaitRunning(ctx); err != nil {
 		return err
 	}
-	term := m.cluster.term
-	if err := m.awaitLeader(ctx); err != nil || m.cluster.term == term {
+	term, first := m.cluster.term, !m.confirming
+	m.confirming = !m.reachesLeader()
+	if err := m.awaitLeader(ctx); err != nil || m.cluster.term == term || !first {
 		return err
 	}
 	return rpctypes.ErrGRPCLeaderChanged

@@ -37,9 +37,12 @@ type Member struct {
 	missed   []change // changes committed since view
 	streams  []*watchStream
 
-	eviction   *time.Timer                                 // calls evict; nil while the member has a working leader
-	lostLeader time.Time                                   // when eviction was set
-	needLeader map[context.Context]context.CancelCauseFunc // the streams that require a leader
+	confirming bool // a linearizable read is waiting for a leader, even if its client has given up
+
+	eviction   *time.Timer                     // calls evict; nil while the member has a working leader
+	lostLeader time.Time                       // when eviction was set
+	needLeader map[int]context.CancelCauseFunc // the streams that require a leader, by number
+	admitted   int                             // how many such streams there have been
 }
 
 // stale is the outdated state of a member that was paused during an election.
@@ -226,8 +229,10 @@ func (m *Member) awaitRunning(ctx context.Context) error {
 
 // awaitLeader blocks until the member can forward a request to a leader that can commit.
 func (m *Member) awaitLeader(ctx context.Context) error {
-	return m.await(ctx, func() bool { return !m.votes() || m.stale != nil || !m.cluster.canCommit() })
+	return m.await(ctx, func() bool { return !m.reachesLeader() })
 }
+
+func (m *Member) reachesLeader() bool { return m.votes() && m.stale == nil && m.cluster.canCommit() }
 
 // awaitApplied blocks until the member has applied every commit, as etcd does before responding.
 func (m *Member) awaitApplied(ctx context.Context) error {

@@ -20,6 +20,7 @@ type options struct {
 	dir                 string
 	heartbeat, election time.Duration
 	partitions          bool
+	delay               time.Duration
 	flags               []string
 }
 
@@ -29,7 +30,7 @@ type cluster struct {
 	dir     string
 	ports   *ports
 	members []*member
-	fence   *fence // nil without -partitions
+	fence   *fence // nil without -partitions or -delay
 }
 
 // start starts a cluster, and blocks until every member responds and has a leader.
@@ -78,8 +79,8 @@ func (c *cluster) up(ctx context.Context) (err error) {
 		m.peerURL = "http://" + m.peer
 		c.members = append(c.members, m)
 	}
-	if c.opts.partitions {
-		if c.fence, err = newFence(c.members); err != nil {
+	if c.opts.partitions || c.opts.delay > 0 {
+		if c.fence, err = newFence(c.members, c.opts.delay); err != nil {
 			return err
 		}
 	}

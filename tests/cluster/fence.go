@@ -3,6 +3,7 @@ package main
 import (
 	"net"
 	"sync"
+	"time"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
@@ -18,13 +19,16 @@ type fence struct {
 	accepts sync.WaitGroup // one goroutine per front
 }
 
-// newFence returns a fence, and changes the members' peer URLs to point to it.
-func newFence(members []*member) (*fence, error) {
+// newFence returns a fence, and changes the members' peer URLs to point to it. The fence delays
+// all traffic by the given time, until a partition is healed.
+func newFence(members []*member, delay time.Duration) (*fence, error) {
 	f := &fence{members: members, out: make([]bool, len(members))}
 	for range members {
 		var row []*etcdtest.Link
 		for _, to := range members {
-			row = append(row, etcdtest.NewLink(to.peer))
+			link := etcdtest.NewLink(to.peer)
+			link.Delay(delay)
+			row = append(row, link)
 		}
 		f.links = append(f.links, row)
 	}

@@ -1,7 +1,7 @@
 // Command cluster runs a real etcd cluster on free loopback ports, with one process per member, for
 // tests that inject failures.
 //
-//	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T] [-partitions] [-- etcd's own flags]
+//	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T] [-partitions] [-delay T] [-- etcd's own flags]
 //
 // Without -etcd, the members run the binary named by LOCKER_ETCD, or else the built-in etcd.
 //
@@ -66,6 +66,7 @@ func main() {
 	flag.StringVar(&opts.dir, "dir", "", "keep data and logs here (default: a temporary directory)")
 	flag.DurationVar(&opts.heartbeat, "heartbeat", 100*time.Millisecond, "heartbeat interval")
 	flag.DurationVar(&opts.election, "election", time.Second, "election timeout")
+	flag.DurationVar(&opts.delay, "delay", 0, "delay peer traffic by this `time` in each direction")
 	flag.BoolVar(&opts.partitions, "partitions", false, "route peer traffic so that isolate and join work")
 	flag.Usage = func() {
 		fmt.Fprintln(flag.CommandLine.Output(), "Usage: cluster [flags] [-- etcd's own flags]")

@@ -68,13 +68,13 @@ func TestPassword_TickPermissions(t *testing.T) {
 // for each successive attempt.
 func TestPassword_SlowLogin(t *testing.T) {
 	t.Parallel()
-	// With this bcrypt cost, a login takes a quarter of a second.
-	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=12"}}).Endpoints()
+	// With this bcrypt cost, a login takes half a second.
+	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=13"}}).Endpoints()
 	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
-	login := []string{"--user", "root:" + etcdtest.PasswordOf("root"), "--dial-timeout", "50ms", "run"}
+	login := []string{"--user", "root:" + etcdtest.PasswordOf("root"), "--dial-timeout", "50ms", "--command-timeout", "250ms", "run"}
 	p := start(t, endpoints, append(login, "job", "--", "true")...)
 	require.Equal(t, 69, p.status(t))
-	require.Contains(t, p.all(t), "if many clients authenticate at the same time, increase --dial-timeout (currently 50ms)")
+	require.Contains(t, p.all(t), "if many clients authenticate at the same time, increase --dial-timeout (currently 250ms)")
 	p = start(t, endpoints, append(login, "-wait", "5m", "job", "--", "true")...)
 	etcdtest.ReceiveWithin(t, p.ended, 3*time.Minute) // generous, for busy machines
 	require.Zero(t, p.status(t))

@@ -25,6 +25,9 @@ var changed = map[string]string{
 	"TestOnce_Every":  rewordedSkip,
 	"TestOnce_Number": rewordedSkip,
 	"TestOnce_Week":   rewordedSkip,
+
+	"TestPassword_SlowLogin": "a login may now take as long as -command-timeout, even if -dial-timeout is shorter",
+	"TestRestoreWithUsers":   "a client no longer replaces the dead auth token of the program's own etcd client",
 }
 
 const rewordedSkip = "the message about a skipped tick was reworded"

@@ -41,8 +41,8 @@ func yieldTo(waiter acquire, try func(u *use) locker.Report) func(u *use) error 
 		}
 		select {
 		case <-contended:
-		case <-time.After(u.notice):
-			return fmt.Errorf("Contended was not closed within %v after the waiter had queued", u.notice)
+		case <-time.After(notice):
+			return fmt.Errorf("Contended was not closed within %v after the waiter had queued", notice)
 		}
 		if err := r.Unlock(); err != nil {
 			return err

@@ -51,6 +51,9 @@ type route struct {
 	distance time.Duration // the round trip of a TCP handshake
 	open     atomic.Int64  // connections that the clients have not closed
 
+	// next, if it isn't nil, makes the route a load balancer that passes on each connection.
+	next func() *route
+
 	mu       sync.Mutex        // guards all below
 	listener *bufconn.Listener // nil while connections are refused
 	severed  bool
@@ -73,7 +76,13 @@ func (r *route) listen() net.Listener {
 }
 
 func (r *route) dial(ctx context.Context) (net.Conn, error) {
-	if syncutil.Sleep(ctx, r.distance); !r.network.pass(ctx.Done()) {
+	if r.next != nil {
+		return r.next().dial(ctx)
+	}
+	for r.network.dropping.Load() && ctx.Err() == nil {
+		syncutil.Sleep(ctx, time.Second) // Linux repeats the SYN
+	}
+	if syncutil.Sleep(ctx, r.distance); !r.network.pass(ctx.Done()) || ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
 	r.mu.Lock()
@@ -118,7 +127,18 @@ type conn struct {
 
 func (c *conn) RemoteAddr() net.Addr { return c.route.address }
 
-func (c *conn) pass() bool { return c.route.network.pass(c.closed) && c.route.process.pass(c.closed) }
+// pass blocks until a packet gets through, and reports false if the connection is closed first.
+// Linux retransmits a dropped packet after 0.2, 0.6, 1.4 and 3 s.
+func (c *conn) pass() bool {
+	for timeout := 200 * ms; c.route.network.dropping.Load(); timeout *= 2 {
+		select {
+		case <-time.After(timeout):
+		case <-c.closed:
+			return false
+		}
+	}
+	return c.route.network.pass(c.closed) && c.route.process.pass(c.closed)
+}
 
 func (c *conn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
@@ -164,6 +184,7 @@ func (c *conn) Close() error {
 // A valve holds up traffic while it is shut. The zero valve is open.
 type valve struct {
 	reopened atomic.Pointer[chan struct{}] // nil while the valve is open
+	dropping atomic.Bool                   // packets are lost instead of held up; see [conn.pass]
 }
 
 func (v *valve) shut() { v.reopened.CompareAndSwap(nil, new(make(chan struct{}))) }

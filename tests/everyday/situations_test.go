@@ -3,6 +3,7 @@ package everyday
 import (
 	"fmt"
 	"strings"
+	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -27,6 +28,9 @@ type situation struct {
 	clientNetwork bool                   // the clients' network fails, which takes proxies on real etcd
 	virtualOnly   bool                   // real etcd can't be put in this situation
 	latency       [members]time.Duration // added to each round trip of the clients under test, by member
+
+	// front, if it isn't nil, starts the only endpoint of the clients under test.
+	front func(*testing.T, *virtualCluster) *route
 
 	// begin causes the failure, and returns a function that repairs it, or nil.
 	begin func(w *world) (end func())
@@ -60,7 +64,23 @@ var situations = []situation{
 	}},
 	{name: "follower partitioned", begin: func(w *world) func() { return isolate(w, w.follower()) }},
 	{name: "leader partitioned", begin: func(w *world) func() { return isolate(w, w.leader()) }},
+	{name: "follower frozen behind a load balancer", virtualOnly: true, front: startBalancer, begin: func(w *world) func() { return freeze(w, w.follower()) }},
+	{name: "follower frozen behind a proxy", virtualOnly: true, front: startProxy, begin: func(w *world) func() { return freeze(w, w.follower()) }},
+	{name: "followers cannot forward keepalives", virtualOnly: true, begin: func(w *world) func() {
+		w.cluster.(*virtualCluster).unforwarded.Store(true)
+		return nil
+	}},
 
+	{name: "hung follower restarts and rejects auth tokens", virtualOnly: true, passwordOnly: true, transient: true, begin: func(w *world) func() {
+		w.cluster.(*virtualCluster).certified.Store(true)
+		follower := w.follower()
+		w.freeze(follower)
+		time.Sleep(3 * time.Second)
+		w.thaw(follower)
+		w.kill(follower)
+		w.start(follower)
+		return nil
+	}},
 	{name: "auth tokens expire", passwordOnly: true, begin: func(w *world) func() { expireTokens(w); return nil }},
 	{name: "auth tokens expire and follower frozen", passwordOnly: true, begin: func(w *world) func() {
 		follower := w.follower()
@@ -72,6 +92,10 @@ var situations = []situation{
 		w.stall(subjects)
 		time.Sleep(time.Second)
 		w.heal(subjects)
+		return nil
+	}},
+	{name: "packets dropped", virtualOnly: true, transient: true, begin: func(w *world) func() {
+		w.cluster.(*virtualCluster).dropPackets(2300 * ms)
 		return nil
 	}},
 	{name: "holder crashes", clientNetwork: true, holderLost: true, begin: func(w *world) func() {

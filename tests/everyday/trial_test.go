@@ -30,10 +30,6 @@ const (
 	// reaches a frozen member is resent within 3 s.
 	failover = staleWatch + 3*time.Second
 
-	// slowLogin is added to notice for an etcd client that logs in for every stream. The watch
-	// can't start before that login, and each attempt that reaches a frozen member costs up to 3 s.
-	slowLogin = 6 * time.Second
-
 	// recovery is how soon after an outage a client must acquire a lock again.
 	recovery = 5 * time.Second
 

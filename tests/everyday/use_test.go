@@ -22,8 +22,7 @@ type use struct {
 	newClient func() (locker.Client, error)
 	rival     locker.Report   // zero if the call has no rival
 	other     locker.Client   // a client that is not under test, and whose network never fails
-	notice    time.Duration   // the time limit of Contended
-	settled   <-chan struct{} // notice doesn't start before this is closed
+	settled   <-chan struct{} // the time limit of Contended doesn't start before this is closed
 
 	// afterOutage, if the call sets it, checks what became of its lock when an outage is over. It
 	// is valid once done is closed.
@@ -40,9 +39,6 @@ type use struct {
 // newUse returns a use of a lock that no other use shares.
 func (t *trial) newUse(c locker.Client) *use {
 	u := &use{Client: c, name: t.newName(), newClient: t.newClient, other: t.rival, settled: t.settled, midpoint: make(chan struct{}), resumed: make(chan struct{}), done: make(chan struct{})}
-	if u.notice = notice; t.setup.plain && t.setup.password {
-		u.notice += slowLogin
-	}
 	u.ctx, u.cancel = context.WithCancel(t.t.Context())
 	u.reachMidpoint = sync.OnceFunc(func() { close(u.midpoint) })
 	return u

@@ -39,6 +39,15 @@ type virtualCluster struct {
 	life     context.Context // canceled when the test is over
 	timers   sync.WaitGroup
 	streams  atomic.Int64 // how many streams the clients under test have open
+	front    *route       // the only endpoint of the clients under test, or nil
+
+	// unforwarded is set while the followers can't reach the etcd leader's peer port. Raft still
+	// works over the connections that the leader opens.
+	unforwarded atomic.Bool
+
+	// certified is set if the clients under test have a certificate that names no etcd user, so
+	// that etcd denies a request without an auth token instead of asking for one.
+	certified atomic.Bool
 
 	// A member finishes a login or a write even if the client has given up.
 	applying  chan struct{} // full while the cluster applies a write
@@ -61,6 +70,8 @@ type virtualMember struct {
 	cores    chan struct{} // holds a value for each running login
 	distance time.Duration // added to each round trip of the clients under test
 	lag      atomic.Int64  // how late the member applies commits, in nanoseconds
+
+	requested atomic.Pointer[time.Time] // when a client under test last sent it a unary request
 
 	// Guarded by cluster.mu:
 	up     bool            // running, not frozen and not isolated
@@ -96,6 +107,10 @@ func newVirtualCluster(t *testing.T, s situation) *virtualCluster {
 		}
 		c.etcd.Close()
 	})
+	if s.front != nil {
+		c.front = s.front(t, c)
+		t.Cleanup(func() { routes.Delete(c.front.address.String()) })
+	}
 	return c
 }
 
@@ -118,6 +133,9 @@ func (m *virtualMember) shutDown() {
 }
 
 func (c *virtualCluster) endpoints(g group) (all []string) {
+	if g == subjects && c.front != nil {
+		return []string{c.front.address.String()}
+	}
 	for _, m := range c.members {
 		all = append(all, m.routes[g].address.String())
 	}
@@ -222,6 +240,13 @@ func (c *virtualCluster) slowDown(i int, lag time.Duration) { c.members[i].lag.S
 
 func (c *virtualCluster) stall(g group) { c.networks[g].shut() }
 
+// dropPackets makes the network of the clients under test lose every packet for a while.
+func (c *virtualCluster) dropPackets(d time.Duration) {
+	c.networks[subjects].dropping.Store(true)
+	time.Sleep(d)
+	c.networks[subjects].dropping.Store(false)
+}
+
 func (c *virtualCluster) sever(g group) {
 	for _, m := range c.members {
 		m.routes[g].sever(true)
@@ -271,7 +296,13 @@ func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 			h.record(ctx, info.FullMethod, err)
 		}
 	}()
-	h.receive(info.FullMethod)
+	if h.receive(info.FullMethod); h.group == subjects {
+		h.requested.Store(new(time.Now()))
+	}
+	if _, isLogin := req.(*pb.AuthenticateRequest); h.group == subjects && h.cluster.certified.Load() && !isLogin &&
+		metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC) == nil {
+		return nil, rpctypes.ErrGRPCPermissionDenied
+	}
 	ctx = h.checkToken(ctx)
 	if err := h.Admit(ctx); err != nil {
 		return nil, err
@@ -322,7 +353,7 @@ func (h handler) work(ctx context.Context, req any) error {
 	c := h.cluster
 	switch req.(type) {
 	case *pb.LeaseTimeToLiveRequest:
-		return h.forward(ctx)
+		return h.forwardToLessor(ctx)
 	case *pb.AuthenticateRequest:
 		// A login is a linearizable read, a password check and a proposal.
 		if _, err := h.Range(ctx, &pb.RangeRequest{Key: []byte{0}}); ctx.Err() != nil || err == rpctypes.ErrGRPCLeaderChanged {
@@ -377,6 +408,15 @@ func (h handler) forward(ctx context.Context) error {
 	return nil
 }
 
+// forwardToLessor is like [handler.forward] for a lease request, which bypasses Raft.
+func (h handler) forwardToLessor(ctx context.Context) error {
+	if c := h.cluster; c.unforwarded.Load() && h.virtualMember != c.members[c.leader()] {
+		syncutil.Sleep(ctx, memetcd.RequestTimeout)
+		return rpctypes.ErrGRPCTimeout
+	}
+	return h.forward(ctx)
+}
+
 // receive counts a message and delays it.
 func (h handler) receive(method string) {
 	if h.group == subjects {
@@ -418,7 +458,7 @@ func (s serverStream) RecvMsg(m any) error {
 	}
 	s.handler.receive(s.method)
 	if _, ok := m.(*pb.LeaseKeepAliveRequest); ok {
-		return s.handler.forward(s.ctx)
+		return s.handler.forwardToLessor(s.ctx)
 	}
 	return nil
 }

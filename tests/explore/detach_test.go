@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcd/request"
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
@@ -138,7 +138,7 @@ func (h *hold) byToken(what string, by *client, call func() error) error {
 	case errors.Is(err, locker.ErrLost) && (!time.Now().Before(h.until) || h.wasTaken() != nil || h.restores > 0):
 	case errors.Is(err, locker.ErrNoAnswer) && by.isDelayed():
 	case errors.Is(err, locker.ErrClosed) && by.closes:
-	case errors.Is(err, request.ErrTwoClusters) && h.newCluster:
+	case errors.Is(err, failure.ErrTwoClusters) && h.newCluster:
 	default:
 		h.broken("%s of %s failed with an error that no fault explains: %v", what, h.name, err)
 	}

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcd/request"
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/protocol"
 )
 
@@ -21,7 +21,7 @@ func (u *user) mayReturn(ran bool, err error) bool {
 		return true
 	case errors.Is(err, context.Canceled) && !u.gaveUp.IsZero():
 		return true
-	case errors.Is(err, request.ErrTwoClusters) && u.newCluster:
+	case errors.Is(err, failure.ErrTwoClusters) && u.newCluster:
 		return true
 	case u.foundForeignKey(err):
 		return true

@@ -51,7 +51,7 @@ func Unlock(mu *sync.Mutex) { mu.Unlock() }
 var (
 	// The packages to rewrite. Those in library get the random pauses, and those in environment get
 	// only the polling Lock.
-	library     = []string{".", "internal/etcd", "internal/etcd/groupcommit", "internal/etcd/lease", "internal/etcd/request", "internal/etcd/watch", "internal/holds", "internal/protocol", "internal/syncutil"}
+	library     = []string{".", "internal/etcd", "internal/etcd/groupcommit", "internal/etcd/lease", "internal/etcd/login", "internal/etcd/member", "internal/etcd/request", "internal/etcd/retry", "internal/etcd/trust", "internal/etcd/watch", "internal/holds", "internal/protocol", "internal/syncutil"}
 	environment = []string{"internal/memetcd", "internal/simnet", "tests/explore", "tests/simulation"}
 
 	clause = regexp.MustCompile(`(?m)^package \w+$`)

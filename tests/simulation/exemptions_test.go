@@ -51,7 +51,6 @@ var (
 	laggingMember    = newExemption("lagging member", "every attempt of a call may go to a lagging member")
 	beforeFirstProbe = newExemption("before the first probe", "a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
 	delayedResponse  = newExemption("delayed response", "a delayed goroutine may not have seen etcd's response when its context is done")
-	revivedLease     = newExemption("revived lease", "a duplicate of its grant revives a lease while a new client still checks its endpoints, so the client takes them for two clusters")
 	keyTakenAway     = newExemption("key taken away", "an external writer removed the key during the call, or just after a handoff before it")
 	shortWait        = newExemption("short wait", "a wait of up to eight round trips may end before the call has found the lock held")
 	callersInTurn    = newExemption("callers in turn", "a client's callers of a semaphore take turns even if slots are free")

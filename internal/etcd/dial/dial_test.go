@@ -14,7 +14,7 @@ import (
 )
 
 // newConn wraps a connection as the dialer does.
-func newConn(raw net.Conn) *conn { return &conn{Conn: raw, remote: raw.RemoteAddr()} }
+func newConn(raw net.Conn) *conn { return &conn{Conn: raw, address: raw.RemoteAddr().String()} }
 
 func write(t *testing.T, c *conn) {
 	t.Helper()
@@ -98,7 +98,7 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 			got, err := io.ReadAll(c)
 			require.NoError(t, err)
 			require.Equal(t, "from etcd", string(got))
-			require.Equal(t, "etcd.invalid:2379", c.RemoteAddr().String(), "the address of the member, not of the proxy")
+			require.Equal(t, "etcd.invalid:2379", c.(*conn).address, "errors name the member, not the proxy")
 			c.Close()
 		}
 	}

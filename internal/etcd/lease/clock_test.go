@@ -60,7 +60,7 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 
 func TestLease_SuspensionDuringARenewalCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLeaseOn(t, newConn(t), &fakeEtcd{}, time.Minute)
+		l := newLeaseOn(t, newConn(t, &fakeEtcd{}), time.Minute)
 		synctest.Wait() // a renewer that starts late would find the lease due
 		sent := now()
 		for range 54 {
@@ -77,7 +77,7 @@ func BenchmarkAlive(b *testing.B) {
 	virtual := now
 	now = sinceBoot
 	defer func() { now = virtual }()
-	l := newLeaseOn(b, newConn(b), &fakeEtcd{}, time.Hour)
+	l := newLeaseOn(b, newConn(b, &fakeEtcd{}), time.Hour)
 	require.NoError(b, l.extend(now(), time.Hour))
 	b.RunParallel(func(pb *testing.PB) {
 		for pb.Next() {

@@ -10,6 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/metadata"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // "Lease exists" is a success only if the call itself may have granted the lease.
@@ -26,11 +28,10 @@ func TestGrant_Outcomes(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				conn := newConn(t)
 				etcd := &fakeEtcd{grant: func(_ context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
 					return granted(60), test.responses[attempt-1]
 				}}
-				conn.Use(nil, etcd, nil)
+				conn := newConn(t, etcd)
 				id, err := Grant(within(time.Second), conn, time.Minute, 0xabcdee)
 				require.ErrorIs(t, err, test.err)
 				require.EqualValues(t, len(test.responses), etcd.grants.Load())
@@ -44,8 +45,7 @@ func TestGrant_Outcomes(t *testing.T) {
 // made to reject it.
 func TestGrant_PartitionedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn := newConn(t)
-		conn.Use(nil, &fakeEtcd{grant: func(ctx context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
+		conn := newConn(t, &fakeEtcd{grant: func(ctx context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
 			if attempt > 2 {
 				return granted(60), nil
 			}
@@ -53,7 +53,7 @@ func TestGrant_PartitionedMember(t *testing.T) {
 				return nil, rpctypes.ErrGRPCNoLeader
 			}
 			return hang[*pb.LeaseGrantResponse](ctx)
-		}}, nil)
+		}})
 		began := time.Now()
 		_, err := Grant(within(5*time.Second), conn, time.Minute, 0)
 		require.NoError(t, err)
@@ -64,18 +64,38 @@ func TestGrant_PartitionedMember(t *testing.T) {
 // A deposed etcd leader acknowledges keepalives that the cluster never sees.
 func TestRenew_IgnoresDeposedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn := newConn(t)
 		etcd := &fakeEtcd{renew: func(_ context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
 			if stream == 1 {
 				return renewed(60, 1), nil
 			}
 			return renewed(0, 2), nil
 		}}
-		conn.Use(nil, etcd, nil)
+		conn := newConn(t, etcd)
 		require.NoError(t, conn.Observe(&pb.ResponseHeader{RaftTerm: 2}))
 		_, err := Renew(within(time.Second), conn, 2)
 		require.ErrorIs(t, err, rpctypes.ErrLeaseNotFound)
 		require.EqualValues(t, 2, etcd.closed.Load(), "etcd 3.5 counts a canceled stream as a failure")
+	})
+}
+
+// The followers respond to probes, but their keepalives never reach the etcd leader.
+func TestRenew_GetsPastFollowersThatCannotForward(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		etcd := &fakeEtcd{renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
+			if ctx.Value(memberID{}) != uint64(3) {
+				return hang[*pb.LeaseKeepAliveResponse](ctx)
+			}
+			return renewed(60, 1), nil
+		}}
+		conn := newConn(t, etcd)
+		etcdtest.PreferFirstMember(conn)
+		etcdtest.TeachLatency(conn, ms, ms)
+		start := time.Now()
+		trusted, err := Renew(within(5*time.Second), conn, 2)
+		require.NoError(t, err)
+		require.Equal(t, 54*time.Second, trusted)
+		require.Less(t, time.Since(start), time.Second)
+		require.EqualValues(t, 3, etcd.streams.Load(), "each member should get one keepalive")
 	})
 }
 
@@ -93,9 +113,9 @@ func TestRevoke_Outcomes(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				conn, etcd := newConn(t), &fakeEtcd{}
+				etcd := &fakeEtcd{}
 				etcd.revoke = func(context.Context) error { return test.responses[etcd.revokes.Load()-1] }
-				conn.Use(nil, etcd, nil)
+				conn := newConn(t, etcd)
 				existed, err := Revoke(within(time.Second), conn, 2)
 				require.NoError(t, err)
 				require.Equal(t, test.existed, existed)

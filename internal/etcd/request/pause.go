@@ -1,8 +1,11 @@
 package request
 
 import (
+	"runtime"
 	"sync"
 	"time"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/retry"
 )
 
 const (
@@ -20,20 +23,47 @@ const (
 // appear to have passed although etcd had no chance to respond.
 type pauseDetector struct {
 	mu    sync.Mutex  // guards the fields below
-	timer *time.Timer // periodically calls [pauseDetector.last]; nil once stopped
+	timer *time.Timer // periodically calls [pauseDetector.check]; nil once stopped
 
 	// seen is when the process was last seen running. It has no monotonic reading, because Go's
 	// monotonic clock stops while the machine is suspended.
 	seen time.Time
 
 	began, ended time.Time // the most recent pause; zero if there was none
+
+	checked time.Time     // when [pauseDetector.check] last got to its end
+	waited  time.Duration // how long it had to wait for a CPU on the way
 }
 
 func (d *pauseDetector) start() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.seen = time.Now().Round(0)
-	d.timer = time.AfterFunc(pauseCheckInterval, func() { d.last() })
+	d.seen, d.checked = time.Now().Round(0), time.Now()
+	d.timer = time.AfterFunc(pauseCheckInterval, d.check)
+}
+
+// check notes that the process is running, and lets every other runnable goroutine have its turn.
+func (d *pauseDetector) check() {
+	d.last()
+	d.mu.Lock()
+	if d.timer != nil {
+		d.timer.Reset(pauseCheckInterval)
+	}
+	d.mu.Unlock()
+	began := time.Now()
+	runtime.Gosched()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.checked, d.waited = time.Now(), time.Since(began)
+}
+
+// Starvation returns how long a runnable goroutine has recently had to wait for a CPU. In a process
+// with hundreds of busy goroutines, that is seconds, and each message waits several times.
+func (c *Conn) Starvation() time.Duration {
+	d := &c.pauses
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return max(d.waited, time.Since(d.checked)-pauseCheckInterval) // the next check may be waiting now
 }
 
 func (d *pauseDetector) stop() {
@@ -54,7 +84,6 @@ func (d *pauseDetector) last() (began, ended time.Time) {
 			d.began, d.ended = d.seen, now
 		}
 		d.seen = now.Round(0)
-		d.timer.Reset(pauseCheckInterval)
 	}
 	return d.began, d.ended
 }
@@ -67,6 +96,15 @@ func (c *Conn) RecentPause() time.Duration {
 		return 0
 	}
 	return ended.Sub(began)
+}
+
+// Extension returns how much longer a caller may wait now that its deadline has passed. The result
+// is positive in two cases:
+//
+//   - etcd last responded to one of c's requests less than limit.Patience ago.
+//   - The process has just resumed from a pause that began before the deadline.
+func (c *Conn) Extension(limit retry.Limit) time.Duration {
+	return max(limit.Patience-c.SinceResponse(), c.pauses.extension(limit.Deadline))
 }
 
 // extension returns how much longer a caller may wait past its deadline to recover from a pause.

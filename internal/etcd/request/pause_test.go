@@ -9,6 +9,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/retry"
 )
 
 // freeze simulates a process pause that ends now. A real one is impossible in virtual time, where
@@ -30,14 +33,13 @@ func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 		err      error
 	}{
 		"etcd is healthy":      {time.Minute, false, true, time.Second, nil},
-		"etcd is unresponsive": {time.Minute, false, false, time.Second + pauseRecovery, ErrNoAnswer},
+		"etcd is unresponsive": {time.Minute, false, false, time.Second + pauseRecovery, failure.ErrNoAnswer},
 		"the caller gave up":   {time.Minute, true, true, time.Second, context.Canceled},
-		"no pause":             {pauseCheckInterval, false, true, time.Second, ErrNoAnswer},
+		"no pause":             {pauseCheckInterval, false, true, time.Second, failure.ErrNoAnswer},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				conn, start := newConn(t), time.Now()
-				defer conn.Close()
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				var resumed atomic.Bool
@@ -47,11 +49,11 @@ func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 						cancel()
 					}
 				})
-				r := Do(Limit{Ctx: ctx, Deadline: start.Add(time.Second)}, conn, func(ctx context.Context) (int, error) {
+				r := Do(retry.Limit{Ctx: ctx, Deadline: start.Add(time.Second)}, conn.Conn, func(ctx context.Context, m Member) (int, error) {
 					if resumed.Load() && c.responds {
 						return 1, nil
 					}
-					return never[int](ctx)
+					return never[int](ctx, m)
 				})
 				require.ErrorIs(t, r.Err, c.err)
 				require.InDelta(t, c.took, time.Since(start), 1)
@@ -65,7 +67,7 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := newConn(t)
 		time.Sleep(time.Hour)
-		extension := func(deadline time.Time) time.Duration { return Limit{Deadline: deadline}.Extension(conn) }
+		extension := func(deadline time.Time) time.Duration { return conn.Extension(retry.Limit{Deadline: deadline}) }
 		for range 2 {
 			require.LessOrEqual(t, extension(time.Now()), time.Duration(0))
 			require.Zero(t, conn.RecentPause())
@@ -76,7 +78,7 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 			require.Zero(t, extension(time.Now().Add(-time.Hour)), "the pause began after the deadline")
 			time.Sleep(pauseRecovery)
 		}
-		conn.Close()
+		conn.close()
 		time.Sleep(time.Hour)
 		require.LessOrEqual(t, extension(time.Now()), time.Duration(0), "a closed connection should stop detecting pauses")
 	})
@@ -87,7 +89,6 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn, start := newConn(t), time.Now()
-		defer conn.Close()
 		var freezing sync.WaitGroup
 		defer freezing.Wait()
 		freezing.Go(func() {
@@ -97,8 +98,8 @@ func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 				conn.RecentPause()
 			}
 		})
-		r := Do(within(3*time.Second), conn, never[int])
-		require.ErrorIs(t, r.Err, ErrNoAnswer)
+		r := Do(within(3*time.Second), conn.Conn, never[int])
+		require.ErrorIs(t, r.Err, failure.ErrNoAnswer)
 		require.Equal(t, 5*time.Second+pauseRecovery, time.Since(start))
 	})
 }

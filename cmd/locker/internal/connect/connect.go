@@ -14,6 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/cli"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/internal/etcd"
 )
@@ -69,6 +70,9 @@ func (c *Settings) clientConfig() (*clientv3.Config, error) {
 	return &config, nil
 }
 
+// LoginTimeout returns how long [Settings.Connect] waits for a login.
+func (c *Settings) LoginTimeout() cli.Duration { return max(c.DialTimeout, c.Timeout) }
+
 // options returns the client options. With LOCKER_DEBUG=1, the client logs to standard error,
 // because standard output belongs to the command.
 func (c *Settings) options() []locker.Option {
@@ -102,7 +106,7 @@ func (c *Settings) Explain(err error) error {
 	} else if c.endpoints != "" {
 		text += "; check the network and that the cluster has quorum"
 		if c.user != "" {
-			text += "; if many clients authenticate at the same time, increase --dial-timeout (currently " + c.DialTimeout.String() + ")"
+			text += "; if many clients authenticate at the same time, increase --dial-timeout (currently " + c.LoginTimeout().String() + ")"
 		}
 	}
 	if c.endpoints == "" {

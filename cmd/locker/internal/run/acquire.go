@@ -59,7 +59,7 @@ func acquireWithRetry(ctx context.Context, settings *connect.Settings, o Options
 		}
 		say.retrying(err)
 		// Allow more time to connect, because etcd may be busy authenticating other clients.
-		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.DialTimeout, cli.Duration(time.Minute)))
+		settings.DialTimeout = max(settings.DialTimeout, min(2*settings.LoginTimeout(), cli.Duration(time.Minute)))
 		select {
 		case <-time.After(etcd.MaxBackoff):
 		case <-waiting.Done():

@@ -1,0 +1,12 @@
+package dial
+
+import (
+	clientv3 "go.etcd.io/etcd/client/v3"
+)
+
+var WithoutBlock = withoutBlock
+
+func ConfigOf[Client any](etcd *Client) *clientv3.Config { return configOf(etcd) }
+
+// FromOpaqueClient is [FromClient] for a version of clientv3 that hides its configuration.
+func FromOpaqueClient(etcd *clientv3.Client) *Source { return fromClient(etcd, nil) }

@@ -1,0 +1,47 @@
+package dial
+
+import (
+	"fmt"
+	"reflect"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/namespace"
+	"go.etcd.io/etcd/client/v3/ordering"
+)
+
+// The KV implementations that [NamespaceOf] recognizes.
+var (
+	unwrapped   = reflect.TypeOf(clientv3.NewKVFromKVClient(nil, nil))
+	ordered     = reflect.TypeOf(ordering.NewKV(nil, nil))
+	inNamespace = reflect.TypeOf(namespace.NewKV(nil, ""))
+)
+
+// NamespaceOf returns the prefix that clientv3's namespace package adds to an etcd client's keys,
+// or "" if the client has no namespace.
+//
+// A [Source] has raw gRPC connections, which bypass any wrappers
+// around its KV, so the caller must add the prefix itself. The ordering package's wrapper can be
+// bypassed safely, because reads go to a quorum. Any other wrapper can't be emulated, and makes
+// NamespaceOf return an error.
+func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
+	for v := reflect.ValueOf(cli.KV); ; {
+		switch {
+		case v.IsValid() && v.Type() == unwrapped:
+			return prefix, nil
+		case !v.IsValid() || v.Type() != ordered && v.Type() != inNamespace || v.IsNil():
+			return "", fmt.Errorf("locker: etcd client's KV (%T) includes an unsupported wrapper that locker would bypass: "+
+				"call NewFromClient before you set the wrapper, and use WithPrefix if it adds a prefix", cli.KV)
+		}
+		if v.Type() == inNamespace {
+			// The wrapper doesn't export its prefix. The innermost namespace's prefix comes first
+			// in a key.
+			pfx := v.Elem().FieldByName("pfx")
+			if pfx.Kind() != reflect.String {
+				return "", fmt.Errorf("locker: cannot read the namespace prefix of the etcd client (%T): pass the client without the namespace "+
+					"and use WithPrefix", cli.KV)
+			}
+			prefix = pfx.String() + prefix
+		}
+		v = v.Elem().Field(0).Elem() // the wrapped KV
+	}
+}

@@ -1,0 +1,228 @@
+package dial_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"fmt"
+	"log/slog"
+	"net"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/dial"
+	"github.com/PumpkinSeed/locker/internal/etcd/request"
+	"github.com/PumpkinSeed/locker/internal/etcd/retry"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+)
+
+// serve starts an in-memory etcd. It returns a configuration in which every endpoint leads there,
+// and the number of connections that have been opened with it.
+func serve(t *testing.T, endpoints ...string) (*memetcd.Cluster, clientv3.Config, *atomic.Int64) {
+	cluster, listener, dials := memetcd.New(memetcd.Config{}), bufconn.Listen(1<<16), new(atomic.Int64)
+	t.Cleanup(cluster.Close)
+	t.Cleanup(cluster.Leader().Serve(listener))
+	return cluster, configWith(t, endpoints, func(ctx context.Context, _ string) (net.Conn, error) {
+		dials.Add(1)
+		return listener.DialContext(ctx)
+	}), dials
+}
+
+func configWith(t *testing.T, endpoints []string, dialer func(context.Context, string) (net.Conn, error)) clientv3.Config {
+	return clientv3.Config{
+		Endpoints: endpoints, DialOptions: []grpc.DialOption{grpc.WithContextDialer(dialer)}, Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
+	}
+}
+
+func newClient(t *testing.T, config clientv3.Config) *clientv3.Client {
+	etcd, err := clientv3.New(config)
+	require.NoError(t, err)
+	t.Cleanup(func() { etcd.Close() })
+	return etcd
+}
+
+func newConn(t *testing.T, source *dial.Source, log slog.Handler) *request.Conn {
+	conn, err := request.NewConn(source, request.Config{
+		TTL: time.Minute, Timeout: time.Minute, Log: slog.New(log), OnDataLost: func(err error) { t.Error(err) },
+	})
+	require.NoError(t, err)
+	t.Cleanup(conn.Close)
+	_, err = conn.Start(t.Context())
+	require.NoError(t, err)
+	return conn
+}
+
+// grant requests a lease, and returns the connection that the request took.
+func grant(t *testing.T, conn *request.Conn) *grpc.ClientConn {
+	limit := retry.Limit{Ctx: t.Context(), Deadline: time.Now().Add(5 * time.Second)}
+	r := request.Do(limit, conn, func(ctx context.Context, m request.Member) (*grpc.ClientConn, error) {
+		_, err := m.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 10})
+		return m.Route.GRPC, err
+	})
+	require.NoError(t, r.Err)
+	return r.Value
+}
+
+// If this test fails with a new version of clientv3, NewFromClient still works, but its clients may
+// lose their locks when a member fails.
+func TestConfigOf(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, want, _ := serve(t, "a")
+		want.Username, want.Password, want.DialTimeout, want.MaxCallSendMsgSize = "user", "password", time.Minute, 1<<10
+		got := dial.ConfigOf(newClient(t, want))
+		require.NotNil(t, got, "clientv3 hides its configuration")
+		want.Endpoints = nil
+		require.Equal(t, want, *got)
+	})
+}
+
+func TestConfigOf_StoredDifferently(t *testing.T) {
+	type similar clientv3.Config
+	require.Nil(t, dial.ConfigOf(&struct{ cfg *clientv3.Config }{cfg: &clientv3.Config{}}))
+	require.Nil(t, dial.ConfigOf(&struct{ cfg similar }{cfg: similar{}}))
+	require.Nil(t, dial.ConfigOf(&struct{}{}))
+}
+
+// Without the configuration, a Conn shares the etcd client's connection and its logins.
+func TestFromClient_UnreadableConfiguration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, config, _ := serve(t, "a", "b")
+		admin := newClient(t, config)
+		_, err := admin.UserAdd(t.Context(), "root", "secret")
+		require.NoError(t, err)
+		_, err = admin.UserGrantRole(t.Context(), "root", "root")
+		require.NoError(t, err)
+		_, err = admin.AuthEnable(t.Context())
+		require.NoError(t, err)
+		config.Username, config.Password = "root", "secret"
+		etcd := newClient(t, config)
+
+		var log bytes.Buffer
+		handler := slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn})
+		newConn(t, dial.FromClient(etcd), handler)
+		require.Empty(t, log.String(), "the configuration is readable")
+		conn := newConn(t, dial.FromOpaqueClient(etcd), handler)
+		for range 3 {
+			require.Same(t, etcd.ActiveConnection(), grant(t, conn))
+			time.Sleep(time.Minute)
+			cluster.ExpireTokens()
+		}
+		m, err := conn.Member(t.Context(), nil)
+		require.NoError(t, err)
+		s, err := m.OpenWatches(t.Context())
+		require.NoError(t, err)
+		defer s.Cancel()
+		create := &pb.WatchCreateRequest{Key: []byte("key")}
+		require.NoError(t, s.Client.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		resp, err := s.Client.Recv()
+		require.NoError(t, err)
+		require.False(t, resp.Canceled, resp.CancelReason)
+
+		require.Equal(t, 1, strings.Count(log.String(), "\n"), log.String())
+		require.Contains(t, log.String(), "use NewFromConfig")
+	})
+}
+
+// With one endpoint and no password, a second connection would gain nothing. With two endpoints,
+// the program's connection no longer leads to a known member.
+func TestFromClient_SharesTheConnectionToASingleEndpoint(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, config, dials := serve(t, "a")
+		etcd := newClient(t, config)
+		conn := newConn(t, dial.FromClient(etcd), slog.DiscardHandler)
+		require.Same(t, etcd.ActiveConnection(), grant(t, conn))
+		time.Sleep(time.Minute)
+		require.EqualValues(t, 1, dials.Load())
+
+		etcd.SetEndpoints("a", "b")
+		time.Sleep(time.Minute)
+		require.Len(t, conn.Routes(), 2)
+		for _, on := range conn.Routes() {
+			require.NotSame(t, etcd.ActiveConnection(), on.GRPC)
+		}
+		require.NotSame(t, etcd.ActiveConnection(), grant(t, conn))
+		_, err := etcd.Put(t.Context(), "key", "value")
+		require.NoError(t, err, "the program's connection must stay open")
+	})
+}
+
+func TestWithoutBlock(t *testing.T) {
+	agent, invalid := grpc.WithUserAgent("test"), grpc.WithDefaultServiceConfig("{")
+	//lint:ignore SA1019 programs use them
+	block, returnError := grpc.WithBlock(), grpc.WithReturnConnectionError()
+	for what, c := range map[string]struct{ options, want []grpc.DialOption }{
+		"no options":            {},
+		"none blocks":           {[]grpc.DialOption{agent}, []grpc.DialOption{agent}},
+		"WithBlock":             {[]grpc.DialOption{block, agent}, []grpc.DialOption{agent}},
+		"one implies WithBlock": {[]grpc.DialOption{agent, returnError}, []grpc.DialOption{agent}},
+		"an invalid option":     {[]grpc.DialOption{invalid}, []grpc.DialOption{invalid}},
+		"all of them":           {[]grpc.DialOption{block, agent, returnError, invalid}, []grpc.DialOption{agent, invalid}},
+	} {
+		before := slices.Clone(c.options)
+		rest, found := dial.WithoutBlock(c.options)
+		require.True(t, slices.Equal(c.want, rest), what)
+		require.Equal(t, len(c.want) < len(c.options), found, what)
+		require.True(t, slices.Equal(before, c.options), "%s: the caller's options were modified", what)
+	}
+}
+
+// clientv3 decides by the first endpoint whether all of its connections use TLS. A connection to a
+// single endpoint must do the same, or a password could be sent in plain text.
+func TestDial_MixedSchemes(t *testing.T) {
+	forms := []string{"host:2379", "http://host:2379", "https://host:2379", "HTTPS://host:2379/", "unix-host:2379", "unix:///socket", "unixs:///socket"}
+	// usesTLS reports whether the connection that the connect function opens begins with a TLS
+	// handshake. It also returns the address that was dialed.
+	usesTLS := func(t *testing.T, endpoints []string, secure *tls.Config, connect func(*testing.T, clientv3.Config)) (uses bool, address string) {
+		synctest.Test(t, func(t *testing.T) {
+			var first sync.Once
+			server := make(chan net.Conn, 1)
+			config := configWith(t, endpoints, func(_ context.Context, dialed string) (net.Conn, error) {
+				near, far := net.Pipe()
+				context.AfterFunc(t.Context(), func() { far.Close() })
+				first.Do(func() { address = dialed; server <- far })
+				return near, nil
+			})
+			config.TLS = secure
+			connect(t, config)
+			var record [1]byte
+			_, err := (<-server).Read(record[:])
+			require.NoError(t, err)
+			uses = record[0] == 0x16
+		})
+		return uses, address
+	}
+	plain := func(t *testing.T, config clientv3.Config) { newClient(t, config).ActiveConnection().Connect() }
+	for _, secure := range []*tls.Config{nil, {}} {
+		for _, first := range forms {
+			want, _ := usesTLS(t, []string{first}, secure, plain)
+			for _, second := range forms {
+				_, wantAddress := usesTLS(t, []string{second}, secure, plain)
+				got, address := usesTLS(t, []string{first, second}, secure, func(t *testing.T, config clientv3.Config) {
+					source, err := dial.FromConfig(t.Context(), config)
+					require.NoError(t, err)
+					connection, err := source.Dial(second, false)
+					require.NoError(t, err)
+					t.Cleanup(func() { connection.Close() })
+					connection.GRPC.Connect()
+				})
+				what := fmt.Sprintf("%s after %s, Config.TLS set: %t", second, first, secure != nil)
+				if got != want {
+					t.Errorf("%s: uses TLS: %t, want %t", what, got, want)
+				}
+				assert.Equal(t, wantAddress, address, what)
+			}
+		}
+	}
+}

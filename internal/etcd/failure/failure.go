@@ -1,0 +1,169 @@
+// Package failure classifies the errors of requests to etcd: whether a retry may succeed, and
+// whether etcd may have applied the request anyway.
+package failure
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// MinBackoff and MaxBackoff bound the delay before a retry after a transient error. The delay
+// doubles with each retry.
+const (
+	MinBackoff = 10 * time.Millisecond
+	MaxBackoff = 250 * time.Millisecond
+)
+
+// Errors that the client reports on its own, as opposed to those that etcd returns.
+var (
+	// ErrNoAnswer is returned when a request reaches its deadline.
+	ErrNoAnswer error = noAnswer{}
+
+	// ErrTooLate is returned when a response arrives too late to be useful. It isn't retried.
+	ErrTooLate = errors.New("etcd responded too late")
+
+	// ErrStaleLeader is returned when a response has a lower Raft term than an earlier one.
+	ErrStaleLeader = errors.New("response came from a deposed etcd leader")
+
+	// ErrTwoClusters is returned after a second cluster is detected.
+	ErrTwoClusters = errors.New("the endpoints belong to different etcd clusters")
+
+	// ErrConnClosed is returned after the program has closed the etcd client that it shares.
+	ErrConnClosed = errors.New("the etcd client was closed")
+
+	// ErrRolledBack is the reason for giving up all leases after an operator has restored a backup
+	// or started etcd on old data.
+	ErrRolledBack = errors.New("the etcd cluster was rolled back")
+)
+
+type noAnswer struct{}
+
+func (noAnswer) Error() string { return "timed out waiting for etcd" }
+func (noAnswer) Unwrap() error { return context.DeadlineExceeded }
+
+// errLearner is what a learner returns for requests that only voting members serve. It is matched
+// by its text, because the status code varies with the etcd version.
+var errLearner = errors.New("rpc not supported for learner")
+
+// Error converts a gRPC error to the corresponding rpctypes error, so that [errors.Is] matches it.
+func Error(err error) error {
+	// The server's gRPC layer rejects a request that exceeds etcd's size limit by more than 512
+	// KiB. The message can't refer to a response, because the client sets no limit on those.
+	if err != nil && strings.Contains(err.Error(), "grpc: received message larger than max") {
+		return fmt.Errorf("%w: %w", rpctypes.ErrRequestTooLarge, err)
+	}
+	return rpctypes.Error(err)
+}
+
+// After annotates err with the error from the most recent attempt, which is passed as last. If that
+// error is nil, After returns err unchanged.
+func After(err, last error) error {
+	if last != nil {
+		err = fmt.Errorf("%w (last attempt: %w)", err, attempt{last})
+	}
+	return err
+}
+
+// LastAttempt returns the error that [After] added to err, or nil if there is none. If such
+// annotations are nested, it returns the innermost one.
+func LastAttempt(err error) (last error) {
+	for a := (attempt{error: err}); errors.As(a.error, &a); {
+		last = a
+	}
+	return last
+}
+
+// An attempt wraps the error from one attempt, and strips gRPC's prefixes from its message.
+type attempt struct{ error }
+
+func (a attempt) Unwrap() error { return a.error }
+
+func (a attempt) Error() string {
+	text := a.error.Error()
+	if i := strings.LastIndex(text, "desc = "); i >= 0 {
+		text = text[i+len("desc = "):]
+	}
+	if quoted, err := strconv.QuotedPrefix(text); err == nil {
+		inner, _ := strconv.Unquote(quoted)
+		text = inner + text[len(quoted):]
+	}
+	for _, layer := range []string{
+		"transport: ", "Error while dialing: ", "authentication handshake failed: ", "failed to write client preface: ", "error reading server preface: ", "error reading from server: ",
+	} {
+		text = strings.TrimPrefix(text, layer)
+	}
+	return text
+}
+
+type pending struct{ error }
+
+func (p pending) Unwrap() error { return p.error }
+
+// Pending marks err as the result of an operation that etcd may still apply, so that [Classify]
+// never reports it as NotApplied. err itself may be the rejection of a later attempt.
+func Pending(err error) error { return pending{err} }
+
+// AuthTokenRejected reports whether err means that etcd rejected a request's auth token, and may
+// accept the request with a new one.
+func AuthTokenRejected(err error) bool {
+	return errors.Is(err, rpctypes.ErrInvalidAuthToken) || errors.Is(err, rpctypes.ErrAuthOldRevision) || errors.Is(err, rpctypes.ErrUserEmpty)
+}
+
+type retryable struct{ error }
+
+func (r retryable) Unwrap() error { return r.error }
+
+// Retryable marks a rejection as transient, because the client is about to remove its cause.
+func Retryable(err error) error { return retryable{err} }
+
+// A Class describes what an error means for the request that caused it.
+type Class struct {
+	NotApplied bool // etcd definitely did not apply the request
+	Transient  bool // a retry may succeed
+}
+
+// Classify returns the class of an error.
+func Classify(err error) Class {
+	class := classify(err)
+	class.NotApplied = class.NotApplied && !errors.As(err, new(pending))
+	return class
+}
+
+func classify(err error) Class {
+	// Some etcd errors arrive with the code Unknown, so match them by their text.
+	for _, transient := range []error{rpctypes.ErrNoLeader, rpctypes.ErrTooManyRequests, rpctypes.ErrNotCapable, errLearner} {
+		if strings.Contains(err.Error(), transient.Error()) {
+			return Class{NotApplied: true, Transient: true}
+		}
+	}
+	switch {
+	case errors.As(err, new(retryable)):
+		return Class{NotApplied: true, Transient: true}
+	case errors.Is(err, ErrTwoClusters), errors.Is(err, ErrConnClosed):
+		return Class{}
+	case errors.Is(err, ErrNoAnswer): // regardless of the last attempt's error
+		return Class{Transient: true}
+	}
+	code := status.Code(err)
+	var known rpctypes.EtcdError
+	if errors.As(err, &known) {
+		code = known.Code()
+	}
+	switch code {
+	case codes.ResourceExhausted, // etcd can apply a put and still return ErrNoSpace
+		codes.DataLoss: // a member's data stays corrupt until an operator repairs it
+		return Class{}
+	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument, codes.FailedPrecondition,
+		codes.NotFound, codes.OutOfRange, codes.Unimplemented:
+		return Class{NotApplied: true}
+	}
+	return Class{Transient: true}
+}

@@ -1,0 +1,62 @@
+package failure
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+func TestLastAttempt(t *testing.T) {
+	refused := status.Errorf(codes.Unavailable, "connection error: desc = %q", "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused")
+	unknown := status.Errorf(codes.Unavailable, "last connection error: connection error: desc = %q", `transport: authentication handshake failed: x509: not valid for "etcd"`)
+	for want, err := range map[string]error{
+		"dial tcp 127.0.0.1:1: connect: connection refused": After(ErrNoAnswer, refused),
+		`x509: not valid for "etcd"`:                        After(ErrNoAnswer, unknown),
+		"etcdserver: no leader":                             After(ErrNoAnswer, status.Error(codes.Unavailable, "etcdserver: no leader")),
+		"the first":                                         fmt.Errorf("lock: %w", After(ErrNoAnswer, fmt.Errorf("wait: %w", After(context.Canceled, errors.New("the first"))))),
+	} {
+		require.EqualError(t, LastAttempt(err), want)
+		require.ErrorContains(t, err, want)
+	}
+	require.NoError(t, LastAttempt(refused))
+	require.NoError(t, LastAttempt(nil))
+}
+
+func TestClassify_KnowsTheErrorsOfEtcd(t *testing.T) {
+	for want, errs := range map[Class][]error{
+		{true, false}: {
+			rpctypes.ErrPermissionDenied, rpctypes.ErrAuthFailed, rpctypes.ErrInvalidAuthToken, rpctypes.ErrUserEmpty,
+			rpctypes.ErrAuthOldRevision, rpctypes.ErrLeaseNotFound, rpctypes.ErrLeaseExist, rpctypes.ErrLeaseTTLTooLarge,
+			rpctypes.ErrTooManyOps, rpctypes.ErrRequestTooLarge, rpctypes.ErrDuplicateKey, rpctypes.ErrCompacted,
+			status.Error(codes.Unimplemented, "unknown service"),
+			Error(status.Error(codes.ResourceExhausted, "grpc: received message larger than max (3145812 vs. 2097152)")),
+		},
+		{true, true}: {
+			rpctypes.ErrNoLeader, rpctypes.ErrTooManyRequests, status.Error(codes.Unknown, "etcdserver: too many requests"),
+			// The status code of a learner's error varies with the etcd version.
+			status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner"),
+			status.Error(codes.Unavailable, "etcdserver: rpc not supported for learner"),
+			errors.New("etcdserver: no leader"), rpctypes.ErrNotCapable,
+		},
+		{false, false}: {rpctypes.ErrNoSpace, rpctypes.ErrGRPCCorrupt, ErrConnClosed, After(ErrNoAnswer, ErrConnClosed), status.Error(codes.ResourceExhausted, "out of memory")},
+		{false, true}: {
+			rpctypes.ErrTimeout, rpctypes.ErrTimeoutDueToLeaderFail, rpctypes.ErrTimeoutDueToConnectionLost,
+			rpctypes.ErrTimeoutWaitAppliedIndex, rpctypes.ErrLeaderChanged, rpctypes.ErrStopped, rpctypes.ErrUnhealthy,
+			status.Error(codes.Unavailable, "error reading from server: EOF"), status.Error(codes.Internal, "stream terminated"),
+			status.Error(codes.Canceled, "grpc: the client connection is closing"), status.Error(codes.DeadlineExceeded, "by the server"),
+			context.DeadlineExceeded, context.Canceled, errors.New("etcdserver: raft proposal dropped"),
+			ErrStaleLeader, Pending(rpctypes.ErrTooManyRequests), ErrTooLate, After(ErrNoAnswer, rpctypes.ErrInvalidAuthToken),
+		},
+	} {
+		for _, err := range errs {
+			require.Equal(t, want, Classify(err), "%v", err)
+			require.Equal(t, want, Classify(fmt.Errorf("wrapped: %w", err)), "wrapped %v", err)
+		}
+	}
+}

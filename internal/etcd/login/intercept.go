@@ -1,0 +1,95 @@
+package login
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/member"
+	"github.com/PumpkinSeed/locker/internal/etcd/retry"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+type markKey struct{}
+
+// mark returns a context whose logins [Retry] leaves alone, because they are already being retried.
+func mark(ctx context.Context) context.Context { return context.WithValue(ctx, markKey{}, true) }
+
+// Retry is a gRPC interceptor for a program's own etcd client. clientv3.New sends its login to a
+// single member, waits even if that member is unresponsive, and returns only the context's error.
+// Retry retries and resends any login that has a deadline, and reports why the last attempt failed.
+// It treats the client's round-robin connection as a proxy that picks a member for each request.
+func Retry(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	out, isLogin := reply.(*pb.AuthenticateResponse)
+	deadline, isBounded := ctx.Deadline()
+	if !isLogin || !isBounded || ctx.Value(markKey{}) != nil {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+	var tasks syncutil.Group
+	defer tasks.Wait()
+	life, cancel := context.WithCancel(mark(ctx))
+	defer cancel()
+	members, err := member.NewSet(member.Config{
+		Life: life, Tasks: &tasks, Log: slog.New(slog.DiscardHandler),
+		Endpoints: func() []string { return []string{""} },
+		Dial: func(_ string, spare bool) (member.Connection, error) {
+			if spare {
+				return member.Connection{}, errors.ErrUnsupported
+			}
+			return member.Connection{GRPC: cc}, nil
+		},
+		Probe: func(ctx context.Context, _ *member.Route) (member.Reply, error) {
+			read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
+			return member.Reply{}, invoke(ctx, "/etcdserverpb.KV/Range", read, &pb.RangeResponse{}, cc, grpc.WaitForReady(true))
+		},
+		Term: func() uint64 { return 0 },
+	})
+	if err != nil {
+		return err
+	}
+	defer members.Drain(life)
+
+	sender := &retry.Sender{Members: members, Kind: member.RoundRobinLogin, Urgency: time.Until(deadline)}
+	limit := retry.Limit{Ctx: clientv3.WithRequireLeader(life), Deadline: deadline.Add(time.Second)} // lets ctx expire first
+	r := retry.Do(limit, sender, func(ctx context.Context, _ *member.Route) (*pb.AuthenticateResponse, error) {
+		// Omit clientv3's call options. They refer to the caller's variables, so concurrent
+		// attempts can't share them. They also include WaitForReady, which would keep gRPC from
+		// reporting why it cannot connect.
+		resp := &pb.AuthenticateResponse{}
+		return resp, invoke(ctx, method, req, resp, cc)
+	})
+	if r.Err == nil {
+		out.Header, out.Token = r.Value.Header, r.Value.Token
+		return nil
+	}
+	cause := ctx.Err()
+	if errors.Is(cause, context.DeadlineExceeded) {
+		cause = failure.ErrNoAnswer
+	}
+	if last := failure.LastAttempt(r.Err); cause != nil && last != nil {
+		// clientv3 would replace an error that has a gRPC status with the context's error.
+		return failure.After(cause, errors.New(last.Error()))
+	}
+	return cmp.Or(cause, r.Err)
+}
+
+// Explain is a gRPC interceptor that turns etcd's error for a user without a password into
+// rpctypes.ErrAuthFailed. etcd sends that error with the code Unknown, which would make it look
+// transient.
+func Explain(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	err := invoke(ctx, method, req, reply, cc, opts...)
+	if err != nil && strings.Contains(err.Error(), "password was given for no password user") {
+		err = fmt.Errorf("%w: etcd user has no password", rpctypes.ErrAuthFailed)
+	}
+	return err
+}

@@ -1,0 +1,227 @@
+// Package login owns a client's auth token, which proves to etcd that the user has logged in.
+//
+// clientv3 would log in before every stream and after every rejection, on any member. So the etcd
+// clients behind the routes don't get the password. A [Session] logs in instead, once at the start
+// and once after each rejection, and the client attaches its [Token] to every request and stream.
+//
+// A login takes etcd about 80 ms of CPU time, even if the client cancels it. A Session therefore
+// sends one at a time, to a random healthy member, and lets it continue when its callers give up.
+package login
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/member"
+	"github.com/PumpkinSeed/locker/internal/etcd/retry"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+const (
+	// startOverAfter is how long a Session waits for a login before it abandons all attempts and
+	// sends a new one.
+	startOverAfter = 5 * time.Minute
+
+	// minBackoff and maxBackoff bound the delay after a failed login. A wrong password costs etcd
+	// as much time as the right one.
+	minBackoff = 250 * time.Millisecond
+	maxBackoff = 8 * time.Second
+
+	// A member that lags slightly doesn't know a new auth token yet, so a Session keeps it for a
+	// grace period even if it is rejected. The member that issued it can't be lagging, and gets a
+	// shorter one, which only allows for a proxy. That period doubles while each new auth token is
+	// rejected in turn.
+	minGrace = 50 * time.Millisecond
+	maxGrace = time.Second
+)
+
+// Config configures a [Session].
+type Config struct {
+	// The Session's goroutines run in Tasks, and exit when Life is done.
+	Life    context.Context
+	Tasks   *syncutil.Group
+	Members *member.Set
+
+	// Credentials returns the user name and password. It is nil if the client doesn't log in.
+	Credentials func() (user, password string)
+
+	TTL     time.Duration // of the client's leases, which depend on the login
+	Timeout time.Duration // of the client's requests
+
+	// OnRejected is called when a member has rejected the current auth token. If it returns false,
+	// a login would not help, and the Session keeps the auth token.
+	OnRejected func() (logIn bool)
+}
+
+// A Session has the auth token of one client. It is safe for concurrent use.
+type Session struct {
+	config   Config
+	checking atomic.Bool // [Session.check] is running
+
+	mu      sync.Mutex    // guards the fields below
+	last    *Token        // the most recent login; nil if the next caller must send one
+	backoff time.Duration // the delay after that login if it failed, otherwise 0
+	grace   time.Duration // the grace period for the member that issued the auth token
+}
+
+// NewSession returns a Session that hasn't logged in yet.
+func NewSession(config Config) *Session { return &Session{config: config, grace: minGrace} }
+
+// A Token is the outcome of a login. A nil Token stands for a client that doesn't log in.
+type Token struct {
+	done       chan struct{}   // closed once the fields below are set
+	option     grpc.CallOption // attaches the auth token; nil if authentication was disabled
+	issuer     *member.Route
+	err        error
+	receivedAt time.Time
+}
+
+// Attach returns the options of a call, followed by one that attaches the auth token.
+func (t *Token) Attach(opts ...grpc.CallOption) []grpc.CallOption {
+	if t == nil || t.option == nil {
+		return opts
+	}
+	return append(opts[:len(opts):len(opts)], t.option)
+}
+
+// A bearer passes an auth token as gRPC credentials. Unlike metadata, those are hidden from
+// interceptors, and take precedence over any metadata in the caller's context.
+type bearer map[string]string
+
+func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return b, nil
+}
+
+func (bearer) RequireTransportSecurity() bool { return false }
+
+// Await returns the auth token, after a login if there is none. After a failed login, it returns
+// the same error until the backoff is over.
+func (s *Session) Await(ctx context.Context) (*Token, error) {
+	if s.config.Credentials == nil {
+		return nil, nil
+	}
+	life := s.config.Life
+	s.mu.Lock()
+	t := s.last
+	if t == nil || syncutil.Closed(t.done) && t.err != nil && time.Since(t.receivedAt) >= s.backoff {
+		t = &Token{done: make(chan struct{})}
+		s.last = t
+		s.config.Tasks.Go(func() {
+			// Detach from the caller, but keep the context's values for interceptors.
+			ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+			defer context.AfterFunc(life, cancel)()
+			s.logIn(ctx, t)
+		})
+	}
+	s.mu.Unlock()
+	if syncutil.Closed(t.done) { // the common case
+		return t, t.err
+	}
+	select {
+	case <-t.done:
+		return t, t.err
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	case <-life.Done():
+		return nil, context.Cause(life)
+	}
+}
+
+// logIn sends a login until it gets a result or ctx is done, and stores that result in t. It never
+// times out, because that would fail callers that still have time left.
+func (s *Session) logIn(ctx context.Context, t *Token) {
+	s.config.Members.BeginLogin()
+	md, _ := metadata.FromOutgoingContext(ctx)
+	md.Delete(rpctypes.TokenFieldNameGRPC) // the caller's, for another service
+	ctx = clientv3.WithRequireLeader(mark(metadata.NewOutgoingContext(ctx, md)))
+	sender := &retry.Sender{Members: s.config.Members, Kind: member.Login, Urgency: min(s.config.Timeout, s.config.TTL/2)}
+	r := retry.Result[Token]{Err: failure.ErrNoAnswer}
+	for errors.Is(r.Err, failure.ErrNoAnswer) && ctx.Err() == nil {
+		r = retry.Do(retry.Limit{Ctx: ctx, Deadline: time.Now().Add(startOverAfter)}, sender, s.authenticate)
+	}
+	t.option, t.issuer, t.err, t.receivedAt = r.Value.option, r.Value.issuer, r.Err, time.Now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.backoff = min(max(minBackoff, 2*s.backoff), maxBackoff); r.Err == nil {
+		s.backoff = 0
+	}
+	close(t.done)
+}
+
+// authenticate sends one login, and returns a Token with just the option and the issuer.
+func (s *Session) authenticate(ctx context.Context, on *member.Route) (Token, error) {
+	user, password := s.config.Credentials()
+	resp, err := on.Auth.Authenticate(ctx, &pb.AuthenticateRequest{Name: user, Password: password})
+	switch err = failure.Error(err); {
+	case errors.Is(err, rpctypes.ErrAuthNotEnabled):
+		return Token{issuer: on}, nil
+	case err != nil:
+		return Token{}, err
+	}
+	return Token{issuer: on, option: grpc.PerRPCCredentials(bearer{rpctypes.TokenFieldNameGRPC: resp.Token})}, nil
+}
+
+// Known returns the auth token without waiting, or nil if there is none.
+func (s *Session) Known() *Token {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if t := s.last; t != nil && syncutil.Closed(t.done) && t.err == nil {
+		return t
+	}
+	return nil
+}
+
+// NeedsLogin reports whether requests and new streams have to wait for a login.
+func (s *Session) NeedsLogin() bool { return s.config.Credentials != nil && s.Known() == nil }
+
+// Check converts the error of a request or stream with [failure.Error]. The other arguments are
+// its auth token and its route. If etcd has rejected the auth token, Check discards that and makes
+// the error transient.
+func (s *Session) Check(used *Token, on *member.Route, err error) error {
+	if err = failure.Error(err); err == nil || used == nil {
+		return err
+	}
+	// If authentication has been enabled since the login, etcd takes the user from the client's
+	// certificate, and denies whatever that user may not do.
+	if used.option == nil && errors.Is(err, rpctypes.ErrPermissionDenied) {
+		err = rpctypes.ErrUserEmpty
+	}
+	if !failure.AuthTokenRejected(err) {
+		return err
+	}
+	if used != s.Known() || !s.config.OnRejected() {
+		return failure.Retryable(err)
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch age := time.Since(used.receivedAt); {
+	case s.last != used:
+	case age >= maxGrace:
+		s.last = nil
+		if age >= 2*maxGrace {
+			s.grace = minGrace
+		}
+	case age >= s.grace && on == used.issuer:
+		s.last, s.grace = nil, min(2*s.grace, maxGrace)
+	}
+	return failure.Retryable(err)
+}
+
+// forget discards an auth token, unless it has already been replaced.
+func (s *Session) forget(t *Token) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.last == t {
+		s.last = nil
+	}
+}

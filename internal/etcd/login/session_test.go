@@ -1,0 +1,243 @@
+package login
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/member"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A fixture is a Session, and a server that responds to each of its logins after a second, with a
+// new auth token each time.
+type fixture struct {
+	*Session
+	pb.AuthClient
+	hung        bool  // probes get no response
+	ignoreFirst int64 // how many initial logins hang
+	requests    atomic.Int64
+	err         error // if set, logins fail with this error
+}
+
+func newFixture(t *testing.T) *fixture {
+	f, tasks := &fixture{}, new(syncutil.Group)
+	t.Cleanup(tasks.Wait)
+	members, err := member.NewSet(member.Config{
+		Life: t.Context(), Tasks: tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
+		Endpoints: func() []string { return []string{"a"} },
+		Dial:      func(string, bool) (member.Connection, error) { return member.Connection{Auth: f}, nil },
+		Probe: func(ctx context.Context, _ *member.Route) (member.Reply, error) {
+			if f.hung {
+				<-ctx.Done()
+			}
+			return member.Reply{Member: 1, Term: 1}, ctx.Err()
+		},
+	})
+	require.NoError(t, err)
+	f.Session = NewSession(Config{
+		Life: t.Context(), Tasks: tasks, Members: members, TTL: 10 * time.Second, Timeout: 5 * time.Second,
+		Credentials: func() (string, string) { return "user", "password" }, OnRejected: func() bool { return true },
+	})
+	return f
+}
+
+func (f *fixture) Authenticate(ctx context.Context, _ *pb.AuthenticateRequest, _ ...grpc.CallOption) (*pb.AuthenticateResponse, error) {
+	n := f.requests.Add(1)
+	if n <= f.ignoreFirst {
+		<-ctx.Done()
+	}
+	syncutil.Sleep(ctx, time.Second)
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
+	if f.err != nil {
+		return nil, f.err
+	}
+	return &pb.AuthenticateResponse{Token: fmt.Sprint("token ", n)}, nil
+}
+
+// logIn returns the auth token that a request would carry.
+func (f *fixture) logIn(ctx context.Context) (authToken string, err error) {
+	t, err := f.Await(ctx)
+	for _, option := range t.Attach() {
+		md, _ := option.(grpc.PerRPCCredsCallOption).Creds.GetRequestMetadata(ctx)
+		authToken = md[rpctypes.TokenFieldNameGRPC]
+	}
+	return authToken, err
+}
+
+func (f *fixture) requireToken(t *testing.T, want string) {
+	t.Helper()
+	authToken, err := f.logIn(t.Context())
+	require.NoError(t, err)
+	require.Equal(t, want, authToken)
+}
+
+// reject acts as if etcd had rejected the current auth token.
+func (f *fixture) reject() { f.Check(f.Known(), nil, rpctypes.ErrGRPCInvalidAuthToken) }
+
+func TestAwait_OneRequestForAll(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		impatient, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
+		defer cancel()
+		_, err := f.logIn(impatient)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		var all sync.WaitGroup
+		for range 100 {
+			all.Go(func() {
+				authToken, err := f.logIn(t.Context())
+				if err != nil || authToken != "token 1" {
+					t.Error(authToken, err)
+				}
+			})
+		}
+		all.Wait()
+		require.EqualValues(t, 1, f.requests.Load())
+	})
+}
+
+// A slow login is not repeated while all members respond, because a duplicate would only add to
+// their load.
+func TestAwait_SlowLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.ignoreFirst = 1
+		ctx, cancel := context.WithTimeout(t.Context(), startOverAfter-1)
+		defer cancel()
+		_, err := f.logIn(ctx)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.EqualValues(t, 1, f.requests.Load())
+		_, err = f.logIn(t.Context())
+		require.NoError(t, err)
+		require.EqualValues(t, 2, f.requests.Load())
+	})
+}
+
+func TestAwait_BacksOffIfThePasswordIsWrong(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.err = rpctypes.ErrGRPCAuthFailed
+		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
+			_, err := f.logIn(t.Context())
+			require.ErrorIs(t, rpctypes.Error(err), rpctypes.ErrAuthFailed)
+		}
+		require.Less(t, f.requests.Load(), int64(12))
+		f.err = nil
+		time.Sleep(maxBackoff)
+		_, err := f.logIn(t.Context())
+		require.NoError(t, err)
+	})
+}
+
+// A deadline that passes during a login is no sign of an outage, unless the login is overdue.
+func TestAwait_IsNotSilence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, began := newFixture(t), time.Now()
+		f.hung, f.ignoreFirst = true, 100
+		wait := func(d time.Duration) {
+			ctx, cancel := context.WithTimeout(t.Context(), d)
+			defer cancel()
+			_, err := f.Await(ctx)
+			require.ErrorIs(t, err, context.DeadlineExceeded)
+		}
+		wait(225 * time.Millisecond)
+		require.False(t, f.config.Members.Unresponsive(began))
+		wait(50 * time.Millisecond)
+		require.True(t, f.config.Members.Unresponsive(began))
+	})
+}
+
+func TestCheck_ReplacesARejectedAuthToken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		for _, want := range []string{"token 1", "token 2", "token 3"} {
+			f.requireToken(t, want)
+			f.requireToken(t, want)
+			f.reject() // by a member that doesn't know the new auth token yet
+			f.requireToken(t, want)
+			time.Sleep(maxGrace)
+			f.reject()
+		}
+	})
+}
+
+// A rejection that arrives after the auth token has been replaced must not discard the new one.
+func TestCheck_LateRejection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.requireToken(t, "token 1")
+		first := f.Known()
+		time.Sleep(maxGrace)
+		f.reject()
+		f.requireToken(t, "token 2")
+		time.Sleep(time.Minute)
+		require.True(t, failure.Classify(f.Check(first, nil, rpctypes.ErrGRPCInvalidAuthToken)).Transient)
+		f.requireToken(t, "token 2")
+	})
+}
+
+// Once an operator enables authentication, etcd asks for an auth token, or denies the request if
+// the client has a certificate for another user. The next login must not wait for a backoff.
+func TestCheck_AuthenticationIsEnabled(t *testing.T) {
+	for _, rejection := range []error{rpctypes.ErrGRPCUserEmpty, rpctypes.ErrGRPCPermissionDenied} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t)
+			f.err = rpctypes.ErrGRPCAuthNotEnabled
+			for range 5 {
+				f.requireToken(t, "")
+				time.Sleep(maxGrace)
+			}
+			f.err = nil
+			began := time.Now()
+			require.True(t, failure.Classify(f.Check(f.Known(), nil, rejection)).Transient)
+			f.requireToken(t, "token 2")
+			require.Equal(t, time.Second, time.Since(began))
+		})
+	}
+}
+
+// A denial is final if the request carried an auth token, or the client has no password.
+func TestCheck_Denial(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.requireToken(t, "token 1")
+		time.Sleep(maxGrace)
+		for _, used := range []*Token{f.Known(), nil} {
+			err := f.Check(used, nil, rpctypes.ErrGRPCPermissionDenied)
+			require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
+			require.False(t, failure.Classify(err).Transient)
+		}
+		f.requireToken(t, "token 1")
+	})
+}
+
+// The member that issued an auth token can't be lagging, so its rejection counts almost at once. If
+// it rejects every new auth token, the logins slow down to about one a second.
+func TestCheck_RejectedByTheIssuer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		var kept []time.Duration
+		for range 8 {
+			token, err := f.Await(t.Context())
+			require.NoError(t, err)
+			for f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken); !f.NeedsLogin(); f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken) {
+				time.Sleep(minGrace)
+			}
+			kept = append(kept, time.Since(token.receivedAt)/time.Millisecond)
+		}
+		require.Equal(t, []time.Duration{50, 100, 200, 400, 800, 1000, 1000, 1000}, kept)
+	})
+}

@@ -1,0 +1,46 @@
+// Package member keeps a connection to each etcd member, picks the member for each message, and
+// decides when to resend a message.
+//
+// A [Route] is a connection to one endpoint, so every response and every silence belongs to a known
+// member. A message takes the fastest route that is healthy.
+//
+// A timer can't tell a slow cluster from a hung member, so a late message isn't simply repeated.
+// The client first sends a round of probes. A probe is a linearizable read of one key, and a round
+// has one for each route. An endpoint that may be a proxy gets three, because a proxy can pass each
+// one to a different member.
+//
+//   - If all members respond at about the same time, however slowly, the client keeps waiting.
+//   - If a member stays silent after another has responded, it has been overtaken. The client
+//     avoids it, and resends its messages. Probes every 5 to 60 s show when it has recovered.
+//   - If no member responds, the client's own connections may be dead. It opens spare connections,
+//     each of which replaces the old one if it responds first.
+//
+// # Waiting times
+//
+// The values in parentheses apply on a fast network. They grow in a slow cluster, and shrink for a
+// message with little time left.
+//
+//   - delay: a generous estimate of how long a request takes (25 ms); see [Set.Delay]
+//   - overdue: how long a message waits for its response before the client probes (25 ms)
+//   - tolerance: how long a member may stay silent after it has been overtaken (100 ms)
+//   - stall: how long all members may stay silent before the client opens a spare connection (1 s)
+//   - gap: the time between a response to one round of probes and the next round (12 ms)
+//   - backstop: when a request is resent although its member responds to probes (half its limit)
+//
+// # Files
+//
+// All decisions are pure functions, which read no clock, take no mutex and send nothing:
+//
+//   - health.go: what the probes have shown about a route, and whether to avoid it
+//   - speed.go: which of the healthy routes to prefer
+//   - resend.go: when a message is overdue, and when to resend it
+//
+// The other files collect the facts and act on the decisions:
+//
+//   - set.go: [Set], which picks a route
+//   - route.go: opening and closing routes as the endpoints change
+//   - probe.go: rounds of probes, and the periodic check on members that the client avoids
+//   - spare.go: spare connections
+//   - watchdog.go: [Watchdog], which follows one message
+//   - latency.go: how quickly and how recently the cluster as a whole has responded
+package member

@@ -1,0 +1,206 @@
+package member
+
+import (
+	"time"
+
+	"google.golang.org/grpc/connectivity"
+)
+
+const (
+	// minTolerance is one period of a Linux CPU limit, during which a member may not run.
+	minTolerance = 100 * time.Millisecond
+
+	// usualStall is etcd's default election timeout.
+	usualStall = time.Second
+
+	// maxWait caps the tolerance, the stall and the gap in a very slow cluster.
+	maxWait = 3 * time.Second
+
+	// readmitAfter is how many timely responses in a row a bad member needs to be used again.
+	readmitAfter = 3
+
+	// minRecheck and maxRecheck bound the time between probes of a member that the client avoids.
+	minRecheck = 5 * time.Second
+	maxRecheck = time.Minute
+)
+
+// A health is what the client knows about one [Route].
+type health struct {
+	speed
+	state   connectivity.State
+	retired bool // the route has been replaced, or its endpoint removed
+
+	pending   int           // probes in flight
+	asked     time.Time     // when the oldest round without a response began; zero if there is none
+	overtaken time.Time     // when another member responded to that round or a later one, or zero
+	tolerance time.Duration // counted from overtaken
+	answer    answer        // the most recent
+
+	strikes  int       // how many timely responses the member needs to be used again
+	badSince time.Time // when strikes became positive
+
+	proxy   bool      // different members have responded on this route
+	partial time.Time // since when some probes have had a response while others have not, or zero
+}
+
+// An answer is a response to a probe.
+type answer struct {
+	Reply
+	sent, arrived time.Time
+	elected       time.Time // when etcd rejected an attempt because its leader had changed, or zero
+}
+
+func (a answer) took() time.Duration { return a.arrived.Sub(a.sent) }
+
+// A rank orders the routes for a new message, lowest first.
+type rank int
+
+const (
+	healthy    rank = iota
+	recovering      // has responded, but not in time
+	silent          // has been overtaken; avoiding it is free, so the tolerance doesn't apply
+	connecting
+	unreachable
+)
+
+func (h *health) rank() rank {
+	switch {
+	case h.state == connectivity.Idle, h.state == connectivity.Connecting:
+		return connecting
+	case h.state != connectivity.Ready:
+		return unreachable
+	case !h.overtaken.IsZero():
+		return silent
+	case h.strikes > 0:
+		return recovering
+	}
+	return healthy
+}
+
+// lateBy returns how long ago the member's tolerance ran out. The result is negative if it hasn't.
+// A member is never late merely because it is far away.
+func (h *health) lateBy(now time.Time) time.Duration {
+	if h.overtaken.IsZero() {
+		return -1
+	}
+	return now.Sub(later(h.overtaken.Add(h.tolerance), h.asked.Add(h.reach())))
+}
+
+// superseded reports whether a stream should leave the route, given the best rank of any route.
+func (h *health) superseded(best rank, now time.Time) bool {
+	return best == healthy && (h.retired || h.strikes > 0 || h.lateBy(now) >= 0)
+}
+
+// bad reports whether the member's trouble is more than one slightly late response.
+func (h *health) bad(now time.Time) bool {
+	return h.strikes > 1 || h.lateBy(now) >= usualStall || h.state == connectivity.TransientFailure
+}
+
+// probesDue returns how many probes the route gets in a new round. single reports whether it is the
+// only route, and best is the best rank of any route.
+func (h *health) probesDue(single bool, best rank) int {
+	switch {
+	case h.pending > 0 && !h.asked.IsZero(), h.rank() >= connecting && best < connecting:
+		return 0
+	case single || h.proxy:
+		return 3
+	}
+	return 1
+}
+
+// afterAsking returns the health after the route has been sent n probes.
+func (h health) afterAsking(n int, now time.Time) health {
+	if h.pending += n; h.asked.IsZero() && n > 0 {
+		h.asked = now
+	}
+	return h
+}
+
+// afterProbe returns the health after one of the route's probes has ended, with or without a
+// response.
+func (h health) afterProbe() health {
+	if h.pending--; h.pending == 0 {
+		h.partial = time.Time{}
+	}
+	return h
+}
+
+// afterAnswer returns the health after the route has responded to a probe. A member that is
+// slightly late once needs only one timely response, because a single lost packet can cause that.
+func (h health) afterAnswer(a answer) health {
+	h.proxy = h.proxy || a.Member != 0 && h.answer.Member != 0 && a.Member != h.answer.Member
+	if h.pending > 1 && h.partial.IsZero() {
+		h.partial = a.arrived
+	}
+	if !a.sent.After(h.answer.sent) && h.asked.IsZero() { // not the first response to its round
+		return h
+	}
+	switch late := h.lateBy(a.arrived); {
+	case late < 0:
+		h.strikes = max(0, h.strikes-1)
+	case a.sent.After(h.asked) && a.took() < minTolerance+h.distance: // earlier probes timed out
+		h.strikes = readmitAfter - 1
+	case h.strikes > 0:
+		h.strikes = readmitAfter
+	case late < usualStall:
+		h.strikes, h.badSince = 1, a.arrived
+	default:
+		h.strikes, h.badSince = readmitAfter, h.overtaken
+	}
+	h.speed = h.speed.afterProbe(a.took())
+	h.answer, h.asked, h.overtaken = a, time.Time{}, time.Time{}
+	return h
+}
+
+// afterOther returns the health after another route has responded to a probe. The tolerance is four
+// times that probe's latency, because a follower needs three network round trips where the etcd
+// leader needs one.
+func (h health) afterOther(a answer, delay time.Duration) health {
+	if !h.asked.IsZero() && h.overtaken.IsZero() && !a.sent.Before(h.asked) {
+		h.overtaken, h.tolerance = a.arrived, tolerance(a, delay)
+	}
+	return h
+}
+
+func tolerance(first answer, delay time.Duration) time.Duration {
+	return min(max(minTolerance, 4*first.took(), delay/2), maxWait)
+}
+
+// gap returns the time between the first response to a round and the next round. The slower the
+// probes are, the fewer the client sends. One slow probe has little effect unless requests have
+// been slow too, because it may have waited for an election.
+func gap(first answer, delay time.Duration, now time.Time) time.Duration {
+	if now.Sub(first.arrived) > probeTimeout { // says nothing about the present
+		return 0
+	}
+	rest := max(2*first.took(), min(8*first.took(), usualStall))
+	return min(max(delay/2, min(rest, 16*delay)), maxWait)
+}
+
+// stall returns how long all members may stay silent while a message with the given limit waits.
+func stall(limit, gap time.Duration) time.Duration {
+	return max(minTolerance, min(usualStall, limit/4), gap)
+}
+
+// recheckDue reports whether the route needs a probe although no message is overdue. The last round
+// began at the given time. That is so for a member that the client avoids, at intervals that grow
+// for as long as it stays bad, and for one that was down when the others were measured.
+func (h *health) recheckDue(lastRound, now time.Time) bool {
+	since := lastRound
+	switch {
+	case h.rank() != silent && h.rank() != recovering:
+		return h.rank() == healthy && h.latency == 0 && h.passed > 0
+	case h.strikes == readmitAfter:
+		since = h.badSince
+	case h.rank() == silent:
+		since = h.overtaken
+	}
+	return now.Sub(lastRound) >= min(lastRound.Sub(since), maxRecheck)
+}
+
+func later(a, b time.Time) time.Time {
+	if a.After(b) {
+		return a
+	}
+	return b
+}

@@ -1,0 +1,154 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// probeTimeout limits a probe. It exceeds etcd's own request timeout of 7 s, because etcd before
+// 3.7 counts a canceled request as a failed RPC.
+const probeTimeout = 10 * time.Second
+
+// ask sends a round of probes, on behalf of a message with the given limit. If the gap after the
+// last round isn't over, it sends nothing and returns the time that remains.
+func (s *Set) ask(limit time.Duration) (wait time.Duration) {
+	delay, now := s.Delay(), time.Now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	gap, best := gap(s.first, delay, now), s.bestRank()
+	if wait = s.first.arrived.Add(gap).Sub(now); wait > 0 {
+		return wait
+	}
+	for _, on := range s.routes {
+		for range on.probesDue(len(s.routes) == 1, best) {
+			s.startProbe(on, now, false)
+		}
+	}
+	if s.lastRound.Equal(now) && !s.stalling {
+		s.stalling = s.config.Tasks.Go(func() { s.awaitStall(now, stall(limit, gap)) })
+	}
+	return 0
+}
+
+// startProbe sends one probe in the background, and records its outcome. It requires mu.
+func (s *Set) startProbe(on *Route, now time.Time, requireLeader bool) {
+	on.health, s.lastRound = on.afterAsking(1, now), now
+	s.config.Tasks.Go(func() {
+		ctx, cancel := context.WithTimeout(on.life, probeTimeout)
+		defer cancel()
+		a, ok := s.probe(ctx, on, now, requireLeader)
+		delay := s.Delay()
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		if ok && !on.retired {
+			s.record(on, a, delay)
+		}
+		on.health = on.afterProbe()
+		s.notify()
+	})
+}
+
+// record updates every route's health with the response to a probe. It requires mu.
+func (s *Set) record(on *Route, a answer, delay time.Duration) {
+	on.health = on.afterAnswer(a)
+	for _, other := range s.routes {
+		other.health = other.afterOther(a, delay)
+	}
+	s.elected = later(s.elected, a.elected)
+	if a.sent.After(s.first.sent) {
+		if s.first = a; a.took() > 2*minTolerance {
+			s.slow = a
+		}
+	}
+}
+
+// probe retries a probe until a member responds or ctx is done, and reports which it was. A denial
+// counts as a response, because etcd checks permissions and auth tokens only after it has confirmed
+// quorum and caught up.
+//
+// Without an etcd leader, a probe waits inside etcd, which costs less than polling and reveals the
+// end of an election immediately. If requireLeader is true, the first attempt is rejected instead,
+// so that a request that times out can name the cause.
+func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeader bool) (a answer, ok bool) {
+	for backoff := failure.MinBackoff; ctx.Err() == nil; backoff = min(2*backoff, failure.MaxBackoff) {
+		attempt := ctx
+		if requireLeader && backoff == failure.MinBackoff {
+			attempt = clientv3.WithRequireLeader(ctx)
+		}
+		s.Sent()
+		reply, err := s.config.Probe(attempt, on)
+		switch err = failure.Error(err); {
+		case err == nil, ctx.Err() == nil && !failure.Classify(err).Transient:
+			a.Reply, a.sent, a.arrived = reply, sent, time.Now()
+			s.probed()
+			return a, true
+		case errors.Is(err, rpctypes.ErrLeaderChanged):
+			a.elected = time.Now()
+		case errors.Is(err, rpctypes.ErrNoLeader):
+			s.Failed(err)
+		}
+		syncutil.Sleep(ctx, backoff)
+	}
+	return a, false
+}
+
+// patrol periodically follows changes of the endpoints, logs which members the client avoids, and
+// probes those. It sends nothing while all members are healthy.
+func (s *Set) patrol() {
+	for {
+		if syncutil.Sleep(s.config.Life, minRecheck); s.config.Life.Err() != nil {
+			return
+		}
+		s.sync() // an error leaves the routes as they are
+		if s.review(time.Now()) {
+			s.ask(maxAskInterval)
+		}
+	}
+}
+
+// review logs the members that the client has begun or ceased to avoid, and reports whether it is
+// time to probe them.
+func (s *Set) review(now time.Time) (recheck bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	best := s.bestRank()
+	for _, on := range s.routes {
+		recheck = recheck || on.recheckDue(s.lastRound, now)
+		switch rank := on.rank(); {
+		case on.logged && rank == healthy:
+			on.logged = false
+			s.config.Log.Info("locker: using etcd member again", "member", on.endpoint)
+		case !on.logged && on.bad(now) && best < rank:
+			on.logged = true
+			cause := [...]string{recovering: "slow", silent: "unresponsive", connecting: "unresponsive", unreachable: "unreachable"}[rank]
+			s.config.Log.Info("locker: avoiding etcd member", "member", on.endpoint, "cause", cause)
+		}
+	}
+	return recheck
+}
+
+// Drain waits for the probes that are in flight. It should precede the end of the Set's life, which
+// cancels them, because etcd before 3.7 counts a canceled probe as a failed RPC. Drain gives up
+// when ctx is done, or when the probes have taken longer than a healthy member would need.
+func (s *Set) Drain(ctx context.Context) {
+	delay := s.Delay()
+	var end time.Time
+	s.mu.Lock()
+	for _, on := range s.routes {
+		if on.pending > 0 {
+			end = later(end, later(on.asked, on.partial).Add(max(minTolerance, delay, on.reach())))
+		}
+	}
+	s.mu.Unlock()
+	ctx, cancel := context.WithDeadline(ctx, end)
+	defer cancel()
+	s.await(ctx, func() bool { return !slices.ContainsFunc(s.routes, func(on *Route) bool { return on.pending > 0 }) })
+}

@@ -1,0 +1,169 @@
+package member
+
+import "time"
+
+const (
+	minOverdue = 25 * time.Millisecond
+
+	// loginTime is the extra time that a login gets. It takes etcd about 80 ms of CPU time.
+	loginTime = 225 * time.Millisecond
+
+	// maxAskInterval is the longest time between the rounds of probes that one message asks for.
+	maxAskInterval = 4 * time.Second
+)
+
+// A Kind tells what a message costs etcd, which determines the evidence that a resend needs.
+type Kind int
+
+const (
+	// A Request may cost a Raft proposal. It is resent if its member has been overtaken, after an
+	// election, or at the backstop.
+	Request Kind = iota
+
+	// A Login costs CPU time even if the client cancels it. It needs a much longer silence than a
+	// request, and has no backstop.
+	Login
+
+	// A RoundRobinLogin is a login on a connection that takes the members in turn. One resend
+	// almost always avoids a hung member there, so further ones can back off.
+	RoundRobinLogin
+
+	// A Lookup is a request that a follower forwards to the etcd leader outside Raft. It is cheap,
+	// and a probe doesn't take its path, so it is also resent soon after any probe has overtaken it.
+	Lookup
+
+	// A Keepalive is like a lookup, but a lease depends on it. Its sender should resend it whenever
+	// it is overdue, without waiting for evidence.
+	Keepalive
+
+	// A Watch is a request on a watch stream, whose sender has already found it overdue. It needs
+	// no backstop to be resent once its member has responded to a probe.
+	Watch
+)
+
+// IsLogin reports whether a message of this kind makes etcd check a password.
+func (k Kind) IsLogin() bool { return k == Login || k == RoundRobinLogin }
+
+// A Message is something that the client has sent, and expects a response to.
+type Message struct {
+	Kind  Kind
+	On    *Route
+	Sent  time.Time
+	Limit time.Duration // how long the sender can afford to wait
+
+	Previous time.Duration // for a keepalive, how long the previous one took
+
+	Resends     int  // how often the message has been resent before
+	Backstopped bool // one of those resends was for the backstop
+}
+
+// The evidence is all that the client knows when it decides about a message.
+type evidence struct {
+	own    health // of the message's route
+	better bool   // another route has a better rank
+	single bool   // there is no other route
+
+	first   answer    // the first response to the most recent round that has one
+	slow    answer    // the most recent such response that took longer than two tolerances
+	elected time.Time // when etcd last told a probe that its leader had changed
+
+	delay, overdue time.Duration
+
+	termThen, term uint64 // the Raft term that was known when the message was sent, and now; or 0
+}
+
+// overdue returns how long a message may take before the client probes the members. distance is
+// that of its route.
+func overdue(m Message, distance, delay time.Duration) time.Duration {
+	switch m.Kind {
+	case Login, RoundRobinLogin:
+		return loginTime + max(minOverdue, min(max(delay, 2*distance), m.Limit/16))
+	case Keepalive:
+		return max(min(max(delay, m.Limit/8), m.Limit/4), min(max(distance, m.Previous)*3/2, m.Limit/2))
+	case Watch:
+		return 0
+	}
+	return max(minOverdue, min(2*distance, max(m.Limit/2, usualStall)), min(delay, m.Limit/4))
+}
+
+// askInterval returns how long a message of the given age waits before it asks for another round.
+func askInterval(m Message, age time.Duration) time.Duration {
+	return max(minOverdue, min(3*age, m.Limit/4, maxAskInterval))
+}
+
+// resendAt returns when to resend an overdue message, or the zero time if there is no reason to. It
+// also reports whether the reason is the backstop.
+func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
+	h := &v.own
+	switch {
+	case v.elected.After(m.Sent), !m.Kind.IsLogin() && v.showsElection(m):
+		return m.Sent.Add(minOverdue << min(m.Resends, 6)), false // elections can come in series
+	case m.Kind.IsLogin():
+		return v.resendLoginAt(m), false
+	case !h.overtaken.IsZero() && v.better:
+		wait := min(h.tolerance, max(m.Limit/4, 2*v.first.took()))
+		return later(h.overtaken.Add(wait), m.Sent.Add(min(h.reach(), m.Limit/2))), false
+	case h.answer.sent.Before(m.Sent), m.Kind == Keepalive:
+		return time.Time{}, false
+	}
+	// The route has responded to a later probe. That shows a loss only if the message has been
+	// waiting far longer than the probe did, and longer than requests usually do.
+	lost := m.Sent.Add(max(4*h.answer.took(), v.delay))
+	switch {
+	case m.Kind == Watch:
+		return lost, false
+	case m.Kind == Lookup, h.proxy, v.single && h.answer.Member == 0: // a denial names no member
+		return v.resendBlindlyAt(m), false
+	case !h.partial.IsZero():
+		return v.resendBehindProxyAt(m), false
+	case m.Backstopped:
+		return time.Time{}, false
+	}
+	return later(lost, m.Sent.Add((v.overdue+m.Limit)/2)), true
+}
+
+// resendBlindlyAt returns when to resend a message that a quick probe has overtaken, if that probe
+// may have taken another path. The resend may fare no better, so the waits grow slowly.
+func (v *evidence) resendBlindlyAt(m Message) time.Time {
+	wait := overdue(m, v.own.distance, v.delay) + min(minTolerance*time.Duration(1+m.Resends), m.Limit/4)
+	return m.Sent.Add(max(wait, 4*v.own.answer.took(), v.delay))
+}
+
+// resendBehindProxyAt returns when to resend a message whose route has responded to only some of
+// its probes. If that lasts, the route leads to a proxy, and one of the members behind it hangs.
+func (v *evidence) resendBehindProxyAt(m Message) time.Time {
+	return later(v.own.partial.Add(tolerance(v.own.answer, v.delay)), v.resendBlindlyAt(m))
+}
+
+// showsElection reports whether the probes reveal an election since a message was sent. Without
+// Raft terms to compare, the only sign is a long silence of all members.
+func (v *evidence) showsElection(m Message) bool {
+	switch {
+	case !v.first.arrived.After(m.Sent):
+		return false
+	case v.first.Term > 0 && v.termThen > 0:
+		return v.term > v.termThen
+	}
+	return v.first.took() >= usualStall && !v.first.sent.Before(m.Sent)
+}
+
+// resendLoginAt is [evidence.resendAt] for a login. A burst of logins can silence members and cause
+// elections by itself, and duplicates would prolong it. So an election counts only once the login's
+// member responds quickly again, and a silent member only after a stall.
+func (v *evidence) resendLoginAt(m Message) time.Time {
+	h, wait := &v.own, stall(m.Limit, 0)
+	elected := v.termThen > 0 && v.term > v.termThen || v.slow.sent.After(m.Sent) && h.answer.sent.After(v.slow.sent)
+	switch {
+	case !h.overtaken.IsZero() && v.better:
+		return later(later(h.asked, m.Sent).Add(wait), h.overtaken.Add(min(h.tolerance, wait)))
+	case h.answer.sent.Before(m.Sent):
+	case elected && h.answer.took() < minTolerance+h.distance:
+		return h.answer.arrived.Add(loginTime)
+	case h.partial.IsZero():
+	case m.Kind == RoundRobinLogin:
+		return later(h.partial.Add(wait), m.Sent.Add(wait<<min(m.Resends, 8)))
+	default:
+		return v.resendBehindProxyAt(m)
+	}
+	return time.Time{}
+}

@@ -1,0 +1,187 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// redialInterval is the shortest time between two resets of gRPC's reconnect backoff.
+const redialInterval = 250 * time.Millisecond
+
+// A Connection is a gRPC connection, and the clients that use it.
+type Connection struct {
+	KV      pb.KVClient
+	Lease   pb.LeaseClient
+	Watch   pb.WatchClient
+	Auth    pb.AuthClient
+	Cluster pb.ClusterClient
+
+	GRPC *grpc.ClientConn // nil if the clients don't need one
+
+	// Close closes the connection. It is nil if the connection is borrowed, in which case a Set
+	// treats it as always connected.
+	Close func() error
+}
+
+// A Route is a connection to one endpoint.
+type Route struct {
+	Connection
+	endpoint string
+	life     context.Context // canceled to close the connection
+	close    context.CancelFunc
+
+	// Guarded by Set.mu:
+	health
+	spared bool // a spare connection is being tried for the endpoint
+	logged bool // the log says that the client avoids the member
+}
+
+// open starts to connect to an endpoint. It must be called without holding mu.
+func (s *Set) open(endpoint string, spare bool) (*Route, error) {
+	connection, err := s.config.Dial(endpoint, spare)
+	if err != nil {
+		return nil, err
+	}
+	on := &Route{Connection: connection, endpoint: endpoint}
+	on.life, on.close = context.WithCancel(s.config.Life)
+	on.used = time.Now()
+	late := s.hasResponded()
+	if on.Close == nil {
+		on.state = connectivity.Ready
+	} else if !s.config.Tasks.Go(func() { s.follow(on, late) }) {
+		on.Close()
+	}
+	return on, nil
+}
+
+// follow keeps a route connected and its state up to date, and closes it at the end of its life.
+// late reports whether even its first connection counts as a reconnection.
+func (s *Set) follow(on *Route, late bool) {
+	setState := func(state connectivity.State) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		on.state = state
+		s.notify()
+	}
+	for on.life.Err() == nil {
+		on.GRPC.Connect()
+		state := on.GRPC.GetState()
+		if setState(state); state == connectivity.Ready && late && s.config.OnReconnect != nil {
+			s.config.OnReconnect(on)
+		}
+		late = late || state == connectivity.Ready || state == connectivity.TransientFailure
+		on.GRPC.WaitForStateChange(on.life, state)
+	}
+	on.Close() // fails only if the connection is already closed
+	setState(connectivity.Shutdown)
+}
+
+// retire closes a route that is no longer in the Set, once its messages have had time to finish or
+// move. It requires mu.
+func (s *Set) retire(on *Route) {
+	on.retired, on.overtaken, on.tolerance = true, time.Now(), 0
+	s.notify()
+	s.config.Tasks.Go(func() {
+		syncutil.Sleep(on.life, probeTimeout)
+		on.close()
+	})
+}
+
+// sync opens and retires routes to match the endpoints. If it fails, it retires none. A borrowed
+// connection leads to all endpoints, so it is kept only as long as there is just one.
+func (s *Set) sync() error {
+	endpoints := s.config.Endpoints()
+	fits := func(on *Route) bool {
+		return slices.Contains(endpoints, on.endpoint) && (on.Close != nil || len(endpoints) == 1)
+	}
+	for _, endpoint := range endpoints {
+		leadsThere := func(on *Route) bool { return on.endpoint == endpoint && fits(on) }
+		if slices.ContainsFunc(s.Routes(), leadsThere) {
+			continue
+		}
+		on, err := s.open(endpoint, false)
+		if err != nil {
+			return err
+		}
+		s.mu.Lock()
+		if slices.ContainsFunc(s.routes, leadsThere) { // a concurrent call was faster
+			on.close()
+		} else {
+			s.routes = slices.Insert(s.routes, rand.IntN(len(s.routes)+1), on)
+			s.notify()
+		}
+		s.mu.Unlock()
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if slices.ContainsFunc(s.routes, fits) {
+		s.routes = slices.DeleteFunc(s.routes, func(on *Route) bool {
+			if !fits(on) {
+				s.retire(on)
+			}
+			return on.retired
+		})
+	}
+	return nil
+}
+
+// Routes returns the route to each endpoint.
+func (s *Set) Routes() []*Route {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.routes)
+}
+
+// Connected blocks while a route is connecting, and reports whether it has connected.
+func (s *Set) Connected(ctx context.Context, on *Route) (connected bool) {
+	s.await(ctx, func() bool {
+		connected = on.rank() < connecting
+		return on.rank() != connecting
+	})
+	return connected
+}
+
+// AwaitConnection blocks until any route has connected or ctx is done.
+func (s *Set) AwaitConnection(ctx context.Context) {
+	s.await(ctx, func() bool { return s.bestRank() < connecting })
+}
+
+// Recover prepares for a retry after a message has failed with a transient error. A member without
+// an etcd leader rejects some messages before they are overdue, so that error starts the probes.
+func (s *Set) Recover(err error) {
+	s.Redial()
+	if errors.Is(failure.Error(err), rpctypes.ErrNoLeader) {
+		s.ask(maxAskInterval)
+	}
+}
+
+// Redial catches up with changed endpoints, and makes gRPC reconnect immediately instead of waiting
+// out its backoff, which by default grows to two minutes.
+func (s *Set) Redial() {
+	s.mu.Lock()
+	due := time.Since(s.redialed) > redialInterval && s.config.Life.Err() == nil
+	if due {
+		s.redialed = time.Now()
+	}
+	s.mu.Unlock()
+	if !due {
+		return
+	}
+	s.sync() // patrol tries again after an error
+	for _, on := range s.Routes() {
+		if on.GRPC != nil {
+			on.GRPC.ResetConnectBackoff()
+		}
+	}
+}

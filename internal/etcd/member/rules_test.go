@@ -1,0 +1,268 @@
+package member
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc/connectivity"
+
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+)
+
+const (
+	ms    = time.Millisecond
+	never = time.Duration(-1)
+)
+
+// start is when the message under test is sent. All other times are relative to it.
+var start = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
+
+func at(d time.Duration) time.Time { return start.Add(d) }
+
+// A scene is what has happened around one message, which took route 0. It feeds the same functions
+// as a running Set.
+type scene struct {
+	Set
+	message Message
+	delay   time.Duration
+	term    uint64 // known when the message was sent
+}
+
+func newScene(routes int, kind Kind, limit time.Duration) *scene {
+	s := &scene{message: Message{Kind: kind, Sent: start, Limit: limit}, delay: minOverdue, term: 1}
+	for range routes {
+		on := &Route{}
+		on.state, on.speed = connectivity.Ready, on.afterResponse(ms)
+		s.routes = append(s.routes, on)
+	}
+	return s
+}
+
+// round sends a round of probes at the given time.
+func (s *scene) round(sent time.Duration) {
+	best := s.bestRank()
+	for _, on := range s.routes {
+		on.health = on.afterAsking(on.probesDue(len(s.routes) == 1, best), at(sent))
+	}
+}
+
+// respond delivers the response to a probe.
+func (s *scene) respond(route int, sent, arrived time.Duration, r Reply) {
+	on := s.routes[route]
+	s.record(on, answer{Reply: r, sent: at(sent), arrived: at(arrived)}, s.delay)
+	on.health = on.afterProbe()
+}
+
+// probe sends a round, to which the given routes respond after the same time, in Raft term 1.
+func (s *scene) probe(sent, took time.Duration, routes ...int) {
+	s.round(sent)
+	for _, i := range routes {
+		s.respond(i, sent, sent+took, Reply{Member: uint64(1 + i), Term: 1})
+	}
+}
+
+func (s *scene) resendAt() time.Duration {
+	own := s.routes[0]
+	v := evidence{
+		own: own.health, better: s.bestRank() < own.rank(), single: len(s.routes) == 1, first: s.first, slow: s.slow, elected: s.elected,
+		delay: s.delay, overdue: overdue(s.message, own.distance, s.delay), termThen: s.term, term: max(s.term, s.first.Term),
+	}
+	if resendAt, _ := v.resendAt(s.message); !resendAt.IsZero() {
+		return resendAt.Sub(start)
+	}
+	return never
+}
+
+// Each row gives the time at which a message is resent, and whether new messages avoid its route.
+func TestRules(t *testing.T) {
+	const timeout, backstop = 5 * time.Second, (5*time.Second + minOverdue) / 2
+	hung := func(sent time.Duration) func(*scene) { return func(s *scene) { s.probe(sent, ms, 1, 2) } }
+	quick := func(sent time.Duration) func(*scene) { return func(s *scene) { s.probe(sent, ms, 0, 1, 2) } }
+	election := func(sent time.Duration, term uint64) func(*scene) {
+		return func(s *scene) {
+			s.round(sent)
+			s.respond(0, sent, 1500*ms, Reply{Term: term})
+			s.respond(1, sent, 1500*ms, Reply{Term: term})
+		}
+	}
+	behindProxy := func(sent time.Duration, members ...uint64) func(*scene) {
+		return func(s *scene) {
+			s.round(sent)
+			for _, id := range members {
+				s.respond(0, sent, sent+ms, Reply{Member: id, Term: min(id, 1)})
+			}
+		}
+	}
+	for _, row := range []struct {
+		name    string
+		routes  int
+		kind    Kind
+		limit   time.Duration
+		events  func(*scene)
+		resend  time.Duration
+		avoided bool
+	}{
+		{"healthy cluster: no probe has been sent", 3, Request, timeout, func(*scene) {}, never, false},
+		{"member frozen or partitioned", 3, Request, timeout, hung(25 * ms), 126 * ms, true},
+		{"member frozen, short deadline", 3, Request, 60 * ms, hung(25 * ms), 41 * ms, true},
+		{"member frozen in a slow cluster", 3, Request, timeout, func(s *scene) { s.delay = time.Second; s.probe(time.Second, 250*ms, 1, 2) }, 2250 * ms, true},
+		{"member far away", 3, Request, timeout, func(s *scene) { s.routes[0].distance = 300 * ms; s.probe(25*ms, ms, 1, 2) }, 600 * ms, true},
+		{"member slower than the others within the tolerance", 3, Request, timeout, func(s *scene) {
+			s.probe(25*ms, ms, 1, 2)
+			s.respond(0, 25*ms, 115*ms, Reply{Member: 1, Term: 1})
+		}, backstop, false},
+		{"member slow, and the others no better", 2, Request, timeout, func(s *scene) {
+			s.probe(25*ms, ms, 1)
+			s.routes[1].state = connectivity.TransientFailure
+		}, never, false},
+		{"overload or slow disks", 3, Request, timeout, func(s *scene) { s.probe(25*ms, 1500*ms, 0, 1, 2) }, 6 * time.Second, false},
+		{"overload with one endpoint", 1, Request, timeout, func(s *scene) { s.probe(25*ms, 1500*ms, 0, 0, 0) }, 6 * time.Second, false},
+		{"slow writes but quick reads", 3, Request, timeout, func(s *scene) { s.delay = 8 * time.Second; quick(25 * ms)(s) }, 8 * time.Second, false},
+		{"request dropped", 3, Request, timeout, quick(25 * ms), backstop, false},
+		{"request dropped by the only member", 1, Request, timeout, behindProxy(25*ms, 1, 1, 1), backstop, false},
+		{"request dropped twice", 3, Request, timeout, func(s *scene) { s.message.Backstopped = true; quick(25 * ms)(s) }, never, false},
+		{"no quorum, or packets dropped", 3, Request, timeout, func(s *scene) { s.round(25 * ms) }, never, false},
+		{"election", 3, Request, timeout, election(25*ms, 2), 25 * ms, false},
+		{"election after three resends", 3, Request, timeout, func(s *scene) { s.message.Resends = 3; election(25*ms, 2)(s) }, 200 * ms, false},
+		{"election, probes denied", 3, Request, timeout, election(25*ms, 0), 25 * ms, false},
+		{"long silence without an election", 3, Request, timeout, election(25*ms, 1), 5900 * ms, false},
+		{"member frozen behind a proxy", 1, Request, timeout, behindProxy(25*ms, 1, 1), 126 * ms, false},
+		{"proxy whose probes miss the frozen member", 1, Request, timeout, behindProxy(25*ms, 1, 2, 1), 125 * ms, false},
+		{"proxy, second resend", 1, Request, timeout, func(s *scene) { s.message.Resends = 1; behindProxy(25*ms, 1, 2, 1)(s) }, 225 * ms, false},
+		{"one endpoint, probes denied", 1, Request, timeout, behindProxy(25*ms, 0, 0, 0), 125 * ms, false},
+
+		{"follower cannot forward a lookup", 3, Lookup, timeout, quick(25 * ms), 125 * ms, false},
+		{"keepalive: only the timer applies while its member responds", 3, Keepalive, timeout / 2, quick(312 * ms), never, false},
+		{"keepalive: election", 3, Keepalive, timeout / 2, election(312*ms, 2), 25 * ms, false},
+		{"watch stream is stuck", 3, Watch, timeout, quick(400 * ms), 25 * ms, false},
+
+		{"login: burst that leaves probes quick", 3, Login, timeout, quick(250 * ms), never, false},
+		{"login: burst that slows every probe", 3, Login, timeout, func(s *scene) {
+			s.probe(250*ms, 1500*ms, 0, 1, 2)
+			s.probe(2*time.Second, 300*ms, 0, 1, 2)
+		}, never, false},
+		{"login: member frozen", 3, Login, timeout, hung(250 * ms), 1250 * ms, true},
+		{"login: member frozen, 5 s TTL", 3, Login, timeout / 2, hung(250 * ms), 875 * ms, true},
+		{"login: election, before a quick probe", 3, Login, timeout, election(250*ms, 0), never, false},
+		{"login: election that other readers hide", 3, Login, timeout, func(s *scene) {
+			election(250*ms, 0)(s)
+			s.probe(2*time.Second, ms, 0, 1)
+		}, 2226 * ms, false},
+		{"login: leadership transfer", 3, Login, timeout, func(s *scene) {
+			s.round(250 * ms)
+			s.respond(0, 250*ms, 251*ms, Reply{Term: 2})
+		}, 476 * ms, false},
+		{"login: burst with one endpoint", 1, Login, timeout, behindProxy(250*ms, 0, 0, 0), never, false},
+		{"login: member frozen behind a proxy", 1, Login, timeout, behindProxy(250*ms, 0, 0), 351 * ms, false},
+		{"login: member frozen on a round-robin connection", 1, RoundRobinLogin, timeout, behindProxy(250*ms, 0, 0), 1251 * ms, false},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			s := newScene(row.routes, row.kind, row.limit)
+			row.events(s)
+			assert.Equal(t, row.resend, s.resendAt())
+			assert.Equal(t, row.avoided, s.bestRank() < s.routes[0].rank())
+		})
+	}
+}
+
+// Each row gives how late a member responds to successive rounds, and its state afterward.
+func TestReadmission(t *testing.T) {
+	const timely, late, veryLate = 50 * ms, 300 * ms, 2 * time.Second
+	for _, row := range []struct {
+		name         string
+		responses    []time.Duration
+		avoided, bad bool
+	}{
+		{"within the tolerance", []time.Duration{timely}, false, false},
+		{"one lost packet", []time.Duration{late}, true, false},
+		{"after one lost packet", []time.Duration{late, timely}, false, false},
+		{"slow member", []time.Duration{late, late}, true, true},
+		{"frozen for a while", []time.Duration{veryLate}, true, true},
+		{"recovering", []time.Duration{veryLate, timely, timely}, true, false},
+		{"recovered", []time.Duration{veryLate, timely, timely, timely}, false, false},
+		{"flapping", []time.Duration{veryLate, timely, timely, late, timely}, true, true},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			s, now := newScene(2, Request, time.Second), time.Duration(0)
+			for _, took := range row.responses {
+				s.probe(now, ms, 1)
+				s.respond(0, now, now+took, Reply{})
+				now += minRecheck
+			}
+			on := s.routes[0]
+			assert.Equal(t, row.avoided, on.rank() != healthy, "avoided")
+			assert.Equal(t, row.avoided, on.superseded(s.bestRank(), at(now)), "streams move")
+			assert.Equal(t, row.avoided, on.recheckDue(at(now-minRecheck), at(now)), "probed again")
+			assert.Equal(t, row.bad, on.bad(at(now)), "logged")
+		})
+	}
+}
+
+func TestOverdue(t *testing.T) {
+	const timeout = 5 * time.Second
+	for _, row := range []struct {
+		name                  string
+		message               Message
+		distance, delay, want time.Duration
+	}{
+		{"fast network", Message{Limit: timeout}, ms, minOverdue, 25 * ms},
+		{"first request", Message{Limit: timeout}, 0, unknownLatency, 500 * ms},
+		{"first request, short deadline", Message{Limit: 200 * ms}, 0, unknownLatency, 50 * ms},
+		{"distant member", Message{Limit: timeout}, 160 * ms, minOverdue, 320 * ms},
+		{"distant member, short deadline", Message{Limit: 200 * ms}, 160 * ms, minOverdue, 320 * ms},
+		{"slow cluster", Message{Limit: timeout}, ms, 8 * time.Second, 1250 * ms},
+		{"stalled start", Message{Limit: timeout}, 3 * time.Second, 6 * time.Second, 2500 * ms},
+		{"login", Message{Kind: Login, Limit: timeout}, ms, minOverdue, 250 * ms},
+		{"login in a slow cluster", Message{Kind: Login, Limit: 1600 * ms}, ms, 8 * time.Second, 325 * ms},
+		{"keepalive", Message{Kind: Keepalive, Limit: 8 * time.Second}, ms, minOverdue, time.Second},
+		{"keepalive in a slow cluster", Message{Kind: Keepalive, Limit: 8 * time.Second}, ms, 8 * time.Second, 2 * time.Second},
+		{"keepalive after a slow one", Message{Kind: Keepalive, Limit: 8 * time.Second, Previous: 2 * time.Second}, ms, minOverdue, 3 * time.Second},
+		{"keepalive to a distant member", Message{Kind: Keepalive, Limit: time.Second}, 300 * ms, minOverdue, 450 * ms},
+	} {
+		assert.Equal(t, row.want, overdue(row.message, row.distance, row.delay), row.name)
+	}
+}
+
+func TestGap(t *testing.T) {
+	took := func(d time.Duration) answer { return answer{sent: start, arrived: at(d)} }
+	assert.Equal(t, minOverdue/2, gap(took(ms), minOverdue, start), "fast network")
+	assert.Equal(t, 400*ms, gap(took(50*ms), 200*ms, start), "CPU limit")
+	assert.Equal(t, 400*ms, gap(took(2*time.Second), minOverdue, start), "election")
+	assert.Equal(t, maxWait, gap(took(2*time.Second), 8*time.Second, start), "overload")
+	assert.Zero(t, gap(took(2*time.Second), 8*time.Second, at(time.Minute)), "overload a minute ago")
+}
+
+func TestCandidates(t *testing.T) {
+	ordered := []candidate{{healthy, 0, ms}, {healthy, 0, 2 * ms}, {healthy, 1, ms}, {healthy, 2, 0}, {recovering, 0, 0}, {silent, 0, 0}, {connecting, 0, 0}}
+	for i, a := range ordered {
+		for j, b := range ordered {
+			require.Equal(t, i < j, a.betterThan(b), "%v, %v", a, b)
+		}
+	}
+}
+
+func TestDurations(t *testing.T) {
+	const (
+		ttl     = 5 * time.Second  // the default
+		timeout = 5 * time.Second  // the default
+		window  = ttl*2/3 - ttl/10 // from when a keepalive is due until the lease is lost
+	)
+	keepalive := Message{Kind: Keepalive, Limit: ttl / 2}
+	due, stall := overdue(keepalive, ms, minOverdue), stall(keepalive.Limit, 0)
+	for _, r := range []struct {
+		shorter, longer time.Duration
+		why             string
+	}{
+		{2 * overdue(keepalive, ms, time.Hour), window, "a keepalive must be able to try three members of a slow cluster"},
+		{memetcd.ElectionTime + due, window, "a lease must survive a hung etcd leader"},
+		{due + stall + (turns-1)*stall/2 + minTolerance, window, "a lease must survive until the last spare connection"},
+		{unknownLatency + usualStall + (turns-1)*usualStall/2 + minTolerance, timeout, "so must a client's first request"},
+		{memetcd.RequestTimeout, probeTimeout, "etcd must time out a probe before the client cancels it"},
+		{maxAskInterval, probeTimeout, "there must be no long gap between the probes during an outage"},
+		{maxWait, minRecheck, "a recheck must not be held back by the round before it"},
+	} {
+		assert.Less(t, r.shorter, r.longer, r.why)
+	}
+}

@@ -1,0 +1,201 @@
+package member
+
+import (
+	"context"
+	"log/slog"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// Config configures a [Set].
+type Config struct {
+	// The Set's goroutines run in Tasks. They exit, and close its connections, when Life is done.
+	Life  context.Context
+	Tasks *syncutil.Group
+	Log   *slog.Logger
+
+	// Endpoints returns the current endpoints, of which there is at least one.
+	Endpoints func() []string
+
+	// Dial starts to connect to an endpoint, without blocking. spare reports whether the connection
+	// is meant to replace one that doesn't respond.
+	Dial func(endpoint string, spare bool) (Connection, error)
+
+	// Probe sends a linearizable read. It must return when ctx is done.
+	Probe func(ctx context.Context, on *Route) (Reply, error)
+
+	// Term returns the highest Raft term in any response, or 0.
+	Term func() uint64
+
+	// OnReconnect, if it isn't nil, is called when a route connects, unless that is its first try
+	// and the Set is new. Another server may be listening at the endpoint by then.
+	OnReconnect func(*Route)
+
+	// LogsIn reports that requests carry an auth token, which a member forgets if it isn't used.
+	LogsIn bool
+}
+
+// A Reply is what the response to a probe reveals. Its fields are 0 if they are unknown.
+type Reply struct {
+	Member uint64 // the ID of the member that responded
+	Term   uint64 // its Raft term
+}
+
+// A Set has a route to each endpoint. It is safe for concurrent use.
+type Set struct {
+	config Config
+
+	responseTracker // guards itself; embedded, so that its exported methods are Set's
+
+	requests atomic.Int64 // calls to Sent
+	resends  atomic.Int64 // calls to Resent
+
+	mu      sync.Mutex    // guards the fields below, and some fields of Route
+	changed chan struct{} // closed and replaced when a route's health changes
+	routes  []*Route      // never empty, and in random order
+
+	first, slow answer    // as in evidence
+	elected     time.Time // as in evidence
+	lastRound   time.Time // when probes were last sent
+	stalling    bool      // [Set.awaitStall] is running
+	redialed    time.Time // when [Set.Redial] last took effect
+}
+
+// NewSet returns a Set, which starts to connect to each endpoint.
+func NewSet(config Config) (*Set, error) {
+	s := &Set{config: config, changed: make(chan struct{})}
+	if err := s.sync(); err != nil {
+		return nil, err
+	}
+	config.Tasks.Go(s.patrol)
+	return s, nil
+}
+
+// Tried lists the routes on which a message has had no success, most recent last.
+type Tried []*Route
+
+// With returns a copy of the list that ends with the given route.
+func (t Tried) With(on *Route) Tried {
+	return append(slices.DeleteFunc(slices.Clone(t), func(r *Route) bool { return r == on || r.life.Err() != nil }), on)
+}
+
+// Pick returns the route for a message of the given kind. Like gRPC, it waits while no route is
+// connected and some are still connecting.
+func (s *Set) Pick(ctx context.Context, kind Kind, tried Tried) (*Route, error) {
+	on, changed, refresh := s.pick(kind, tried)
+	if refresh {
+		s.ask(maxAskInterval)
+	}
+	for slow := (<-chan time.Time)(nil); on == nil; on, changed, _ = s.pick(kind, tried) {
+		if slow == nil {
+			slow = time.After(unknownLatency)
+		}
+		select {
+		case <-changed:
+		case <-slow: // the only endpoint may be a load balancer that has picked a hung member
+			s.ask(maxAskInterval)
+			slow = nil
+		case <-ctx.Done():
+			return nil, context.Cause(ctx)
+		}
+	}
+	return on, nil
+}
+
+// pick returns the best route or, if that is still connecting, a channel to wait on. It also
+// reports whether the auth token needs a round of probes to stay valid.
+func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}, refresh bool) {
+	now := time.Now()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var lowest candidate
+	for _, on := range s.routes {
+		c := candidate{on.rank(), 1 + slices.Index(tried, on), on.cost(now)}
+		if kind.IsLogin() {
+			c.cost, on.used = rand.N(time.Second), now
+		}
+		if best == nil || c.betterThan(lowest) {
+			best, lowest = on, c
+		}
+	}
+	if lowest.rank == connecting {
+		return nil, s.changed, false
+	}
+	best.used, best.passed = now, -best.latency
+	for _, on := range s.routes {
+		on.passed += best.latency
+		refresh = refresh || s.config.LogsIn && on.forgetting(now)
+	}
+	return best, nil, refresh
+}
+
+// Measure records how long a request took on a route.
+func (s *Set) Measure(on *Route, took time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	on.speed = on.afterResponse(took)
+}
+
+// Penalize records that a request failed on a route. The failure counts as a slow response, or the
+// client would keep preferring a member that rejects everything.
+func (s *Set) Penalize(on *Route) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if on.latency > 0 {
+		on.speed = on.afterResponse(2 * (on.latency + minOverdue))
+	}
+}
+
+// Superseded reports whether a stream should leave its route, because there is a better one.
+func (s *Set) Superseded(on *Route) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return on.superseded(s.bestRank(), time.Now())
+}
+
+// bestRank requires mu.
+func (s *Set) bestRank() rank {
+	best := unreachable
+	for _, on := range s.routes {
+		best = min(best, on.rank())
+	}
+	return best
+}
+
+// notify wakes everything that waits for a route or for evidence. It requires mu.
+func (s *Set) notify() {
+	close(s.changed)
+	s.changed = make(chan struct{})
+}
+
+// await blocks until the ready function returns true or ctx is done, and reports whether it was the
+// former. It calls the function with mu held.
+func (s *Set) await(ctx context.Context, ready func() bool) bool {
+	for {
+		s.mu.Lock()
+		isReady, changed := ready(), s.changed
+		s.mu.Unlock()
+		if isReady {
+			return true
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// Sent counts a message for [Set.Stats].
+func (s *Set) Sent() { s.requests.Add(1) }
+
+// Resent records that a message counted by [Set.Sent] repeats one that is still in flight.
+func (s *Set) Resent() { s.resends.Add(1) }
+
+// Stats returns the number of messages, including probes, and how many of them were resends.
+func (s *Set) Stats() (requests, resends int64) { return s.requests.Load(), s.resends.Load() }

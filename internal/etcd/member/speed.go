@@ -1,0 +1,74 @@
+package member
+
+import (
+	"cmp"
+	"time"
+)
+
+const (
+	// unknownLatency stands in for a latency that hasn't been measured.
+	unknownLatency = 500 * time.Millisecond
+
+	// authTokenTTL is etcd's default for how long a member keeps an auth token that it doesn't see.
+	authTokenTTL = 5 * time.Minute
+)
+
+// A speed is how quickly a route has responded to the client's own requests. Preferring the fastest
+// route finds the nearest member or, at equal distances, the etcd leader, without asking for it.
+type speed struct {
+	latency  time.Duration // moving average; 0 until the first response
+	distance time.Duration // the lowest latency seen; 0 until the first response
+	used     time.Time     // when the route was last picked, or the client last logged in
+	passed   time.Duration // how much time requests have spent on other routes since it was picked
+}
+
+// afterResponse returns the speed after a request has taken the given time. The average moves
+// slowly, because the leader's advantage can be much smaller than the noise. It follows a response
+// that is far slower or faster than usual within a few requests.
+func (s speed) afterResponse(took time.Duration) speed {
+	if s = s.afterProbe(took); took > 2*s.latency+minOverdue {
+		s.latency += min(took, 4*(s.latency+minOverdue)) / 8
+	} else {
+		s.latency += (min(took, 2*s.latency) - s.latency) / 16
+	}
+	s.latency = min(s.latency, 2*max(took, 1))
+	return s
+}
+
+// afterProbe returns the speed after a probe has taken the given time. A probe is cheaper than a
+// request, so it sets the latency only if there is nothing better.
+func (s speed) afterProbe(took time.Duration) speed {
+	took = max(took, 1)
+	s.latency, s.distance = cmp.Or(s.latency, took), min(cmp.Or(s.distance, took), took)
+	return s
+}
+
+// reach returns how long a message may simply be on its way to the member and back.
+func (s speed) reach() time.Duration { return cmp.Or(2*s.distance, unknownLatency) }
+
+// cost orders routes of equal rank, lowest first. It falls while a route isn't used, so that the
+// client measures that route again:
+//
+//   - Under load, trying a slower route adds at most 1/128 to the time that requests take.
+//   - At any load, a route that is up to 25 ms slower gets a request every few minutes, which
+//     keeps the auth token valid on its member.
+func (s speed) cost(now time.Time) time.Duration {
+	return cmp.Or(s.latency, unknownLatency) - s.passed/128 - min(now.Sub(s.used)/8192, minOverdue)
+}
+
+// forgetting reports whether the member will soon forget the auth token, unless it gets a probe.
+func (h *health) forgetting(now time.Time) bool {
+	unused := now.Sub(later(h.used, h.answer.sent))
+	return h.rank() == healthy && h.asked.IsZero() && unused >= authTokenTTL*3/4 && unused < authTokenTTL
+}
+
+// A candidate is a route that a message could take.
+type candidate struct {
+	rank  rank
+	tried int           // 0 if the message hasn't tried the route; higher if it did so more recently
+	cost  time.Duration // random for a login, because a burst of logins needs every member's CPU
+}
+
+func (a candidate) betterThan(b candidate) bool {
+	return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.tried, b.tried), cmp.Compare(a.cost, b.cost)) < 0
+}

@@ -1,0 +1,336 @@
+package request
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/retry"
+)
+
+// The auth token expires, and one member hangs. Whichever member the login reaches, a lease with
+// the default TTL survives, and the other members check the password only once.
+func TestLogin_UnresponsiveMember(t *testing.T) {
+	const ttl = 5 * time.Second
+	for hung := range 12 { // a login goes to a random member
+		synctest.Test(t, func(t *testing.T) {
+			cluster, network := newSecuredNetwork(t, 3)
+			var logins atomic.Int64
+			conn := logIn(t, ttl, network.Endpoints(), userOptions(network, countSuccesses[*pb.AuthenticateRequest](&logins))...)
+			require.NoError(t, conn.start())
+			time.Sleep(authTokenGrace)
+			cluster.ExpireTokens()
+			logins.Store(0)
+			network.Pause(1 + hung%2)
+			defer network.Resume(1+hung%2, 0)
+			require.NoError(t, conn.read(ttl/4))
+			time.Sleep(time.Second)
+			require.EqualValues(t, 1, logins.Load())
+		})
+	}
+}
+
+// rejectAuthToken acts as if etcd had rejected the Conn's auth token.
+func (c *Conn) rejectAuthToken(t *testing.T) {
+	time.Sleep(authTokenGrace)
+	c.session.Check(c.session.Known(), nil, rpctypes.ErrGRPCInvalidAuthToken)
+	require.True(t, c.NeedsLogin())
+}
+
+// Logins and grants take seconds, but reads are fast. An expired auth token still costs only one
+// login.
+func TestLogin_SlowWrites(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 2 * time.Second
+		conn := newUserConn(t, network,
+			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+				if _, ok := req.(*pb.LeaseGrantRequest); ok {
+					time.Sleep(2500 * ms)
+				}
+				return invoke(ctx, method, req, reply, cc, opts...)
+			})
+		require.NoError(t, conn.start())
+		time.Sleep(time.Minute)
+		before := network.Logins()
+		cluster.ExpireTokens()
+		require.NoError(t, conn.read(time.Minute))
+		time.Sleep(2 * time.Minute)
+		require.Equal(t, 1, network.Logins()-before)
+	})
+}
+
+// A lagging member rejects the auth token of the very first request. Later requests must still get
+// around a member that hangs.
+func TestLogin_FirstRequestIsRejected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		cluster.ExpireTokens()
+		require.NoError(t, conn.start())
+		network.Pause(2)
+		defer network.Resume(2, 0)
+		for range 3 {
+			require.NoError(t, conn.read(time.Second))
+		}
+	})
+}
+
+// etcd restarts just after a login, so all members reject the new auth token. The client retries
+// the request only a few times before it logs in again.
+func TestLogin_RejectedDuringGracePeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		var requests atomic.Int64
+		conn := newUserConn(t, network,
+			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+				if _, ok := req.(*pb.TxnRequest); ok {
+					requests.Add(1)
+				}
+				return invoke(ctx, method, req, reply, cc, opts...)
+			})
+		cluster.ExpireTokens()
+		require.NoError(t, conn.read(time.Minute)) // logs in
+		cluster.ExpireTokens()
+		requests.Store(0)
+		before, began := network.Logins(), time.Now()
+		require.NoError(t, conn.read(time.Minute))
+		require.Equal(t, 1, network.Logins()-before)
+		require.Less(t, time.Since(began), authTokenGrace+200*ms)
+		require.Less(t, requests.Load(), int64(150), "with jitter there are 40 to 90, and without the backoff over 300")
+	})
+}
+
+// etcd has rejected the auth token, and is now unresponsive. Each request waits for the login until
+// its own deadline.
+func TestLogin_UnresponsiveEtcd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 1)
+		conn := newUserConn(t, network)
+		cluster.Leader().Pause()
+		defer cluster.Leader().Resume(0)
+		conn.rejectAuthToken(t)
+		for range 100 {
+			start := time.Now()
+			r := Do(within(7*time.Second), conn.Conn, func(context.Context, Member) (int, error) { t.Error("sent without an auth token"); return 0, nil })
+			require.ErrorIs(t, r.Err, failure.ErrNoAnswer)
+			require.Equal(t, 7*time.Second, time.Since(start))
+		}
+	})
+}
+
+// A client logs in once after etcd rejects its auth token, however many requests need the new one.
+func TestLogin_OnceForAllRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Second))
+		for range 3 {
+			time.Sleep(authTokenGrace)
+			before := network.Logins()
+			cluster.ExpireTokens()
+			var all sync.WaitGroup
+			for range 20 {
+				all.Go(func() {
+					if err := conn.read(time.Second); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			all.Wait()
+			require.Equal(t, 1, network.Logins()-before)
+		}
+	})
+}
+
+// etcd rejects the auth token, and is so busy that a login takes five seconds. The request must not
+// cause more than one.
+func TestLogin_SlowAfterARejection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 5 * time.Second
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Minute))
+		before := network.Logins()
+		cluster.ExpireTokens()
+		require.NoError(t, conn.read(time.Minute))
+		require.Equal(t, 1, network.Logins()-before)
+	})
+}
+
+// etcd is down while a client needs a login to open a stream. Duplicates must not wait for a
+// connection too, and all log in at the moment etcd is back.
+func TestLogin_OnceAfterAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := newEndpoints(t)
+		cluster := e.newCluster(1)
+		e.start("a", cluster)
+		var logins atomic.Int64
+		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			err := invoke(ctx, method, req, reply, cc, opts...)
+			if _, ok := req.(*pb.AuthenticateRequest); ok && status.Code(err) != codes.Unavailable {
+				logins.Add(1)
+			}
+			return err
+		})
+		e.end("a")
+		synctest.Wait()
+		conn.rejectAuthToken(t)
+		logins.Store(0)
+
+		var opening sync.WaitGroup
+		opening.Go(func() {
+			m, err := conn.Member(t.Context(), nil)
+			if assert.NoError(t, err) {
+				_, err = m.OpenRenewals(t.Context(), t.Context())
+				assert.NoError(t, err)
+			}
+		})
+		time.Sleep(time.Minute)
+		e.start("a", cluster)
+		opening.Wait()
+		require.EqualValues(t, 1, logins.Load())
+	})
+}
+
+// UserList also costs only one login if it is the first request after etcd restarts and logins are
+// slow.
+func TestLogin_OnceForTheListOfUsers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 2 * time.Second
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Minute))
+		time.Sleep(authTokenGrace)
+		before := network.Logins()
+		cluster.ExpireTokens()
+		r := Do(within(time.Minute), conn.Conn, func(ctx context.Context, m Member) (*pb.AuthUserListResponse, error) {
+			return m.UserList(ctx)
+		})
+		require.NoError(t, r.Err)
+		require.Equal(t, []string{"root"}, r.Value.Users)
+		require.Equal(t, 1, network.Logins()-before)
+	})
+}
+
+// Time that requests spend waiting for a login must not count as latency.
+func TestLogin_DoesNotCountAsLatency(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = 2 * time.Second
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Minute))
+		time.Sleep(authTokenGrace)
+		cluster.ExpireTokens()
+		var all sync.WaitGroup
+		for range 20 {
+			all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
+		}
+		all.Wait()
+		require.Equal(t, 25*ms, conn.Delay(), "the minimum")
+	})
+}
+
+// A probe never causes a login: it leaves a rejected auth token alone, and doesn't wait for one.
+func TestLogin_NotForAProbe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		on := conn.pick(t).Route
+		time.Sleep(authTokenGrace)
+		cluster.ExpireTokens()
+		_, err := conn.probe(t.Context(), on)
+		require.ErrorIs(t, failure.Error(err), rpctypes.ErrInvalidAuthToken)
+		require.False(t, conn.NeedsLogin())
+		conn.rejectAuthToken(t)
+		_, err = conn.probe(t.Context(), on)
+		require.ErrorIs(t, failure.Error(err), rpctypes.ErrUserEmpty)
+		require.Equal(t, 1, network.Logins())
+	})
+}
+
+// A stream costs no login. Its rejection discards the auth token that it was opened with, but not
+// a newer one.
+func TestLogin_RejectedStream(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		s, err := conn.pick(t).OpenRenewals(t.Context(), t.Context())
+		require.NoError(t, err)
+		defer s.Cancel()
+		for _, current := range []bool{true, false} {
+			time.Sleep(authTokenGrace)
+			require.True(t, failure.Classify(s.Check(rpctypes.ErrGRPCInvalidAuthToken)).Transient)
+			require.Equal(t, current, conn.NeedsLogin())
+			require.NoError(t, conn.read(time.Second))
+			require.Equal(t, 2, network.Logins())
+		}
+	})
+}
+
+// The client has a password, and a certificate for another user. Its auth token expires, and the
+// request that triggers the next login is canceled. Later requests must still succeed.
+func TestLogin_CertificateOfAnotherUser(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		network.TokenTime = time.Second
+		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			err := invoke(ctx, method, req, reply, cc, opts...)
+			if errors.Is(rpctypes.Error(err), rpctypes.ErrUserEmpty) { // etcd takes the user from the certificate
+				err = rpctypes.ErrGRPCPermissionDenied
+			}
+			return err
+		})
+		time.Sleep(authTokenGrace)
+		cluster.ExpireTokens()
+		ctx, giveUp := context.WithCancel(t.Context())
+		time.AfterFunc(network.TokenTime/2, giveUp)
+		require.ErrorIs(t, conn.txn(retry.Limit{Ctx: ctx, Deadline: time.Now().Add(time.Minute)}, emptyTxn).Err, context.Canceled)
+		require.NoError(t, conn.read(time.Minute))
+		require.Equal(t, 2, network.Logins())
+	})
+}
+
+// A context may have "token" metadata that is meant for another service, and etcd must not take it
+// for the auth token. etcd 3.4.13 rejects even a login if it carries an invalid auth token.
+func TestLogin_IgnoresOtherAuthTokens(t *testing.T) {
+	other := metadata.AppendToOutgoingContext(context.Background(), "token", "for another service")
+	for what, c := range map[string]struct {
+		strict bool // as etcd 3.4.13
+		ctx    context.Context
+	}{"the caller's": {false, other}, "the caller's, etcd 3.4.13": {true, other}, "an expired one, etcd 3.4.13": {true, context.Background()}} {
+		t.Run(what, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				e := newEndpoints(t)
+				e.options = append(e.options, grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+					if _, ok := req.(*pb.AuthenticateRequest); ok && c.strict && len(metadata.ValueFromIncomingContext(ctx, "token")) > 0 {
+						return nil, rpctypes.ErrGRPCInvalidAuthToken
+					}
+					return handle(ctx, req)
+				}))
+				cluster := e.newCluster(1)
+				e.start("a", cluster)
+				conn := e.newConn()
+				for _, when := range []string{"before a rejection", "after a rejection"} {
+					require.NoError(t, conn.txn(retry.Limit{Ctx: c.ctx, Deadline: time.Now().Add(time.Minute)}, emptyTxn).Err, when)
+					time.Sleep(authTokenGrace)
+					cluster.ExpireTokens()
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,152 @@
+package request
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/login"
+	"github.com/PumpkinSeed/locker/internal/etcd/member"
+)
+
+// A Member sends requests on one route, without retries. It attaches the auth token, and converts
+// errors with [failure.Error].
+type Member struct {
+	conn  *Conn
+	Route *member.Route
+}
+
+// Member returns the best member for a stream, after a login if one is needed.
+func (c *Conn) Member(ctx context.Context, tried member.Tried) (Member, error) {
+	if _, err := c.session.Await(ctx); err != nil {
+		return Member{}, err
+	}
+	on, err := c.Pick(ctx, member.Request, tried)
+	return Member{c, on}, err
+}
+
+// noRecvLimit lifts gRPC's 4 MiB limit on responses, as clientv3 does for its own calls.
+var noRecvLimit = grpc.MaxCallRecvMsgSize(math.MaxInt32)
+
+// call sends a unary request.
+func call[Request, Response any](ctx context.Context, m Member, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
+	r Request, opts ...grpc.CallOption) (resp Response, err error) {
+	token, err := m.conn.session.Await(ctx)
+	if err != nil {
+		return resp, err
+	}
+	resp, err = send(ctx, r, token.Attach(append(opts, noRecvLimit)...)...)
+	return resp, m.conn.session.Check(token, m.Route, err)
+}
+
+// LeaseGrant grants a lease.
+func (m Member) LeaseGrant(ctx context.Context, r *pb.LeaseGrantRequest) (*pb.LeaseGrantResponse, error) {
+	return call(ctx, m, m.Route.Lease.LeaseGrant, r)
+}
+
+// LeaseRevoke revokes a lease.
+func (m Member) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
+	return call(ctx, m, m.Route.Lease.LeaseRevoke, r)
+}
+
+// LeaseTimeToLive describes a lease.
+func (m Member) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
+	return call(ctx, m, m.Route.Lease.LeaseTimeToLive, r)
+}
+
+// UserList lists etcd's users.
+func (m Member) UserList(ctx context.Context) (*pb.AuthUserListResponse, error) {
+	return call(ctx, m, m.Route.Auth.UserList, &pb.AuthUserListRequest{})
+}
+
+var errStaleRead = errors.New("etcd member returned stale data")
+
+// emptyTxn goes through Raft because it contains a nested transaction. It changes nothing, and
+// needs no permission on any key.
+var emptyTxn = &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}}}
+
+// Txn sends a transaction, and checks that its response can be trusted.
+//
+// The interceptor of a program's etcd client silently resends a transaction that a proxy has
+// canceled, although etcd may have applied it. The second response could then show the effect of
+// the first attempt, which the caller would not expect. So if any attempt fails with an unknown
+// outcome, Txn returns the first such error, even if a later attempt succeeds.
+func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, error) {
+	c := m.conn
+	var unknown error
+	attempted := grpc.OnFinish(func(err error) {
+		if err = failure.Error(err); unknown == nil && err != nil && !failure.Classify(err).NotApplied {
+			unknown = err
+		}
+	})
+	var throughRaft, needsQuorum bool // etcd sends everything but plain reads through Raft
+	for _, op := range slices.Concat(t.Success, t.Failure) {
+		throughRaft = throughRaft || op.GetRequestRange() == nil
+		needsQuorum = needsQuorum || !op.GetRequestRange().GetSerializable()
+	}
+	if c.readable.Load() == nil {
+		if key := keyReadBy(t); key != nil {
+			c.readable.Store(new(key))
+		}
+	}
+	sent := c.Now()
+	resp, err := call(ctx, m, m.Route.KV.Txn, t, attempted)
+	if err = cmp.Or(unknown, err); err != nil {
+		return nil, err
+	}
+	if throughRaft {
+		return resp, c.ObserveQuorum(sent, resp.Header)
+	}
+	// ErrStaleLeader is ignored here, because the revision shows whether a read is stale.
+	if err := c.Observe(resp.Header); errors.Is(err, failure.ErrTwoClusters) {
+		return nil, err
+	}
+	if needsQuorum && sent.Lags(resp.Header) {
+		// An etcd leader that was paused may return stale data. Only a request that goes through
+		// Raft can distinguish that from a rollback.
+		m.Txn(ctx, emptyTxn)
+		return nil, errStaleRead
+	}
+	sent.Committed(resp.Header.GetRevision())
+	return resp, nil
+}
+
+// keyReadBy returns a key that a transaction needs permission to read, or nil.
+func keyReadBy(t *pb.TxnRequest) []byte {
+	switch {
+	case len(t.GetCompare()) > 0:
+		return t.Compare[0].Key
+	case len(t.GetSuccess()) == 0:
+		return nil
+	case t.Success[0].GetRequestTxn() != nil:
+		return keyReadBy(t.Success[0].GetRequestTxn())
+	}
+	return t.Success[0].GetRequestRange().GetKey()
+}
+
+// probe is the Probe function of the Conn's [member.Set]. It neither waits for a login nor causes
+// one. A dead auth token makes probes hang too, so a slow probe has the auth token checked.
+func (c *Conn) probe(ctx context.Context, on *member.Route) (member.Reply, error) {
+	defer time.AfterFunc(login.SuspectAfter, c.session.Suspect).Stop()
+	// This must not be a transaction: etcd 3.5.0 to 3.5.6 crash if a read-only one is canceled.
+	key, read := c.readable.Load(), &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
+	if key != nil {
+		read.Key = *key
+	}
+	resp, err := on.KV.Range(ctx, read, c.session.Known().Attach(grpc.WaitForReady(true))...)
+	if errors.Is(failure.Error(err), rpctypes.ErrPermissionDenied) {
+		c.readable.CompareAndSwap(key, nil)
+	}
+	if header := resp.GetHeader(); header != nil && c.Observe(header) == nil {
+		return member.Reply{Member: header.MemberId, Term: header.RaftTerm}, nil
+	}
+	return member.Reply{}, err
+}

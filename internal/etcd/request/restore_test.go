@@ -1,0 +1,104 @@
+package request
+
+import (
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/simnet"
+)
+
+// awaitLogins blocks until the network has seen the given number of logins, and returns the time.
+func awaitLogins(network *simnet.Network, number int) time.Time {
+	for network.Logins() < number {
+		time.Sleep(ms)
+	}
+	return time.Now()
+}
+
+// A restored cluster ignores requests that carry an earlier auth token. The client logs in once.
+// After another restore, the next login comes at least a TTL after the previous one.
+func TestDeadAuthToken_AfterARestore(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		backup := cluster.Snapshot()
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Second))
+		var last time.Time // when the previous login happened
+		for range 10 {
+			logins := network.Logins()
+			cluster.Restore(backup)
+			conn.Failed(errStaleRead) // a restore breaks the connections
+			require.ErrorIs(t, conn.read(time.Second), failure.ErrNoAnswer)
+			reading := make(chan bool)
+			go func() {
+				defer close(reading)
+				for t.Context().Err() == nil && conn.read(5*time.Second) != nil {
+				}
+			}()
+			login := awaitLogins(network, logins+1)
+			require.Greater(t, login.Sub(last), ttl)
+			last = login
+			<-reading
+			require.Equal(t, 1, network.Logins()-logins)
+		}
+	})
+}
+
+// A client also replaces a dead auth token promptly if there is only one member.
+func TestDeadAuthToken_SingleMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 1)
+		backup := cluster.Snapshot()
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Second))
+		cluster.Restore(backup)
+		conn.Failed(errStaleRead) // a restore breaks the connections
+		restored := time.Now()
+		for conn.read(5*time.Second) != nil {
+		}
+		require.Less(t, time.Since(restored), 23*time.Second)
+	})
+}
+
+// Logins are expensive for etcd, so the clients of a restored cluster spread them out.
+func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 3)
+		backup := cluster.Snapshot()
+		var conns []*testConn
+		for range 20 {
+			conns = append(conns, newUserConn(t, network))
+			require.NoError(t, conns[len(conns)-1].read(time.Second))
+		}
+		cluster.Restore(backup)
+		logins := network.Logins()
+		var all sync.WaitGroup
+		defer all.Wait()
+		for _, conn := range conns {
+			all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
+		}
+		first := awaitLogins(network, logins+1)
+		require.Greater(t, awaitLogins(network, logins+len(conns)).Sub(first), ttl/3)
+	})
+}
+
+// If etcd responds to no request at all, there is no reason to blame the auth token.
+func TestDeadAuthToken_NoLoginWhileEtcdIsUnresponsive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster, network := newSecuredNetwork(t, 1)
+		conn := newUserConn(t, network)
+		require.NoError(t, conn.read(time.Second))
+		logins := network.Logins()
+		cluster.Leader().Pause()
+		require.ErrorIs(t, conn.read(time.Minute), failure.ErrNoAnswer)
+		cluster.Leader().Resume(0)
+		require.NoError(t, conn.read(time.Minute))
+		require.Equal(t, logins, network.Logins())
+	})
+}

@@ -1,0 +1,214 @@
+// Package retry sends a request until it succeeds. After a transient error, it backs off and tries
+// another member. If the request is merely overdue, it resends it only when package member finds a
+// reason to. The first attempt keeps running, and whichever response arrives first is used.
+//
+// etcd may therefore receive a request more than once, and every caller must recognize the effect
+// of its own earlier attempts. [Result] reports when there may be such an effect.
+package retry
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/etcd/member"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// requireLeaderAfter limits how long a first attempt waits unnoticed on a member that has no etcd
+// leader. An attempt that is overdue sooner starts the probes. Any other attempt is sent with
+// clientv3.WithRequireLeader, so that such a member rejects it.
+const requireLeaderAfter = 250 * time.Millisecond
+
+// A Sender describes how to send one kind of request. Only Members is required.
+type Sender struct {
+	Members *member.Set
+	Kind    member.Kind
+
+	// Urgency replaces the time until the deadline in the rules for resending. It is for a request
+	// that continues for longer than its callers can wait.
+	Urgency time.Duration
+
+	// Prepare is called before each attempt, and blocks until the attempt can be sent.
+	Prepare func(context.Context) error
+
+	// Usable is called after an attempt has failed. If it returns an error, that ends the request.
+	Usable func() error
+}
+
+// A Result is the outcome of a request.
+type Result[T any] struct {
+	Value T
+	Err   error
+
+	// Pending reports that some attempt has an unknown outcome. etcd may still apply that attempt,
+	// even minutes later. It may also have applied it already, in which case Value can show its
+	// effect.
+	Pending bool
+}
+
+// Do sends a request by calling the send function, until a call succeeds, a call returns a
+// permanent error, or the limit is reached. It calls the function again after a transient error, or
+// when a [member.Watchdog] finds a reason to resend. Calls may therefore overlap, and Do returns
+// only after all of them have returned.
+//
+// If the limit is reached, Err is [failure.ErrNoAnswer] or the context's cause, combined with the
+// last transient error; see [failure.After].
+//
+// The first call runs on the caller's goroutine, so Do starts no goroutine while the cluster is
+// healthy.
+func Do[T any](limit Limit, s *Sender, send func(context.Context, *member.Route) (T, error)) Result[T] {
+	ctx, cancel := limit.Context()
+	defer cancel()
+	r := &request[T]{Sender: s, ctx: ctx, cancel: cancel, send: send}
+	r.run(0)
+
+	<-ctx.Done()
+	r.mu.Lock()
+	if r.result == nil {
+		if other := s.Members.LastErr(); r.lastErr == nil && other != nil {
+			// Keep only the text, so that Classify doesn't judge this request by another's error.
+			r.lastErr = errors.New(other.Error())
+		}
+		r.finish(*new(T), failure.After(context.Cause(ctx), r.lastErr))
+	}
+	r.mu.Unlock()
+	r.others.Wait()
+	return *r.result
+}
+
+// A request is the state of one call to [Do].
+type request[T any] struct {
+	*Sender
+	ctx    context.Context // done when the request is finished or its limit is reached
+	cancel context.CancelFunc
+	send   func(context.Context, *member.Route) (T, error)
+	others sync.WaitGroup // one goroutine for each resend
+
+	mu          sync.Mutex // guards the fields below
+	pending     int        // attempts that are in flight or whose outcome is unknown
+	tried       member.Tried
+	backstopped bool       // already resent once for the backstop
+	lastErr     error      // most recent transient error
+	result      *Result[T] // nil until the request is finished
+}
+
+// run sends the request, and retries it until it is finished or has been resent. resends is how
+// many times the request has been resent before this call.
+//
+// Once the backoff has reached its maximum, attempts no longer require an etcd leader. The whole
+// cluster then probably has none, and it is cheaper to wait inside etcd than to poll.
+func (r *request[T]) run(resends int) {
+	for backoff := failure.MinBackoff; r.ctx.Err() == nil; backoff = min(2*backoff, failure.MaxBackoff) {
+		var value T
+		var resent bool
+		m, err := r.begin(resends)
+		if err == nil {
+			first := resends == 0 && backoff == failure.MinBackoff
+			value, resent, err = r.attempt(m, first, backoff < failure.MaxBackoff)
+		}
+		if retry := r.settle(m.On, value, err); !retry || resent {
+			return
+		}
+		syncutil.Sleep(r.ctx, backoff)
+	}
+}
+
+// begin picks the route for an attempt, and counts the attempt as pending. If it fails, the
+// message has no route.
+func (r *request[T]) begin(resends int) (member.Message, error) {
+	if r.Prepare != nil {
+		if err := r.Prepare(r.ctx); err != nil {
+			return member.Message{}, err
+		}
+	}
+	r.mu.Lock()
+	tried := r.tried
+	r.mu.Unlock()
+	on, err := r.Members.Pick(r.ctx, r.Kind, tried)
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if err = cmp.Or(err, r.ctx.Err()); err != nil {
+		return member.Message{}, err
+	}
+	r.pending++
+	now := time.Now()
+	deadline, _ := r.ctx.Deadline()
+	return member.Message{Kind: r.Kind, On: on, Sent: now, Limit: cmp.Or(r.Urgency, deadline.Sub(now)), Resends: resends, Backstopped: r.backstopped}, nil
+}
+
+// attempt sends the request once. It also reports whether the request has been resent meanwhile.
+func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value T, resent bool, err error) {
+	members, ctx := r.Members, r.ctx
+	members.Sent()
+	delay := members.Delay()
+	watchdog := members.Expect(m, func(backstop bool) { r.resend(m, backstop) })
+	if requireLeader && (!first || watchdog.Overdue >= requireLeaderAfter) {
+		ctx = clientv3.WithRequireLeader(ctx)
+	}
+	value, err = r.send(ctx, m.On)
+	if took := time.Since(m.Sent); err == nil && !m.Kind.IsLogin() {
+		members.Learn(took, delay)
+		members.Measure(m.On, took)
+	}
+	return value, watchdog.Stop(), err
+}
+
+// settle records the outcome of an attempt, and reports whether it calls for a retry. The route is
+// nil if the attempt wasn't sent.
+func (r *request[T]) settle(on *member.Route, value T, err error) (retry bool) {
+	if err != nil && r.Usable != nil {
+		if reason := r.Usable(); reason != nil && !errors.Is(err, reason) {
+			err = fmt.Errorf("%w: %w", reason, err)
+		}
+	}
+	r.mu.Lock()
+	switch {
+	case r.result != nil:
+	case err == nil:
+		r.Members.Responded()
+		r.pending--
+		r.finish(value, nil)
+	case r.ctx.Err() == nil:
+		class := failure.Classify(err)
+		if class.NotApplied && on != nil {
+			r.pending--
+		}
+		if retry = class.Transient && !errors.Is(err, failure.ErrTooLate); !retry { // a retry would be just as late
+			r.finish(value, err)
+		} else if r.lastErr = err; on != nil {
+			r.tried = r.tried.With(on)
+			r.Members.Penalize(on)
+		}
+	}
+	r.mu.Unlock()
+	if retry {
+		r.Members.Failed(err)
+		r.Members.Recover(err)
+	}
+	return retry
+}
+
+// resend sends the request again, and leaves the earlier attempt running.
+func (r *request[T]) resend(earlier member.Message, backstop bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.tried, r.backstopped = r.tried.With(earlier.On), r.backstopped || backstop
+	if r.ctx.Err() == nil {
+		r.Members.Resent()
+		r.others.Go(func() { r.run(earlier.Resends + 1) })
+	}
+}
+
+// finish sets the result and cancels the remaining attempts. The caller must hold r.mu.
+func (r *request[T]) finish(value T, err error) {
+	r.result = &Result[T]{Value: value, Err: err, Pending: r.pending > 0}
+	r.cancel()
+}

@@ -1,0 +1,135 @@
+package trust
+
+import (
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+)
+
+// A clusterIdentity tracks which cluster the responses come from. All endpoints must belong to one
+// cluster, or two clients could each hold the same lock in a different cluster. Comparing the
+// cluster ID in every response is free, but it misses two cases; see verify.go.
+//
+// A conflict begins when a second cluster responds, and lasts until [Checker.Settle] accepts one of
+// the two. Meanwhile, no response is trusted.
+//
+// The methods that accept a new cluster reset the [history] before they release mu. If they reset
+// it later, a response from the new cluster could pass the ID check and then be compared with the
+// old cluster's term and revision.
+type clusterIdentity struct {
+	mu        sync.Mutex // guards the fields below; acquired before history.mu
+	id        uint64     // cluster ID in the most recent response that had one
+	lastSeen  time.Time  // when that response arrived
+	lastCheck time.Time  // when the most recent identity checks began
+
+	conflict  error         // wraps failure.ErrTwoClusters; nil if there is no conflict
+	sharedID  bool          // the two clusters share an ID, so the conflict is permanent
+	soleFor   time.Duration // how long only one cluster has been responding, as of countedTo
+	countedTo time.Time     // when soleFor was last updated or reset
+}
+
+// observeCluster checks the cluster ID in a response, and returns the current conflict, if any.
+// After a TTL without any response, all leases have expired, so the client accepts a new ID: an
+// operator may have restored a backup.
+func (c *Checker) observeCluster(id uint64) error {
+	if id == 0 {
+		return nil
+	}
+	lost, conflict := c.cluster.observe(id, c.config.TTL, &c.history)
+	if lost != nil {
+		c.config.OnDataLost(lost)
+	}
+	return conflict
+}
+
+// observe records a nonzero cluster ID. It returns the error to pass to Config.OnDataLost, if any,
+// and the current conflict, if any.
+func (ci *clusterIdentity) observe(id uint64, ttl time.Duration, h *history) (lost, conflict error) {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	switch {
+	case ci.id == 0 || id == ci.id:
+	case ci.conflict != nil:
+		ci.soleFor, ci.countedTo = 0, time.Now()
+	case ttl > 0 && time.Since(ci.lastSeen) > ttl:
+		lost = fmt.Errorf("%w: from cluster %x to %x", failure.ErrRolledBack, ci.id, id)
+		h.reset()
+	default:
+		ci.conflict = fmt.Errorf("%w: %x and %x", failure.ErrTwoClusters, ci.id, id)
+		ci.soleFor, ci.countedTo = 0, time.Now()
+		lost = ci.conflict
+	}
+	ci.id, ci.lastSeen = id, time.Now()
+	return lost, ci.conflict
+}
+
+// observeSharedID records that an endpoint belongs to another cluster with the same ID, and returns
+// the conflict. It is permanent, because responses don't show when one of the two clusters is gone.
+func (ci *clusterIdentity) observeSharedID() error {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	ci.conflict = fmt.Errorf("%w that share the ID %x", failure.ErrTwoClusters, ci.id)
+	ci.sharedID = true
+	return ci.conflict
+}
+
+// Conflict returns an error that wraps [failure.ErrTwoClusters] while the endpoints are known to
+// belong to two clusters. Otherwise it returns nil.
+func (c *Checker) Conflict() error {
+	c.cluster.mu.Lock()
+	defer c.cluster.mu.Unlock()
+	return c.cluster.conflict
+}
+
+// Settle must be called about once a second during a [Checker.Conflict]. It keeps checking the
+// endpoints. Once only one cluster has responded for a whole TTL, the client accepts that cluster.
+// It assumes that an operator has replaced the other one with a backup, and by then all earlier
+// leases have expired. Settle returns false if the conflict is permanent.
+func (c *Checker) Settle() bool {
+	lost, permanent := c.cluster.settle(c.config.TTL, &c.history)
+	if permanent {
+		return false
+	}
+	if lost != nil {
+		c.config.OnDataLost(lost)
+	}
+	c.config.Members.Redial()
+	c.Recheck()
+	return true
+}
+
+// settle updates how long only one cluster has been responding. Once that time exceeds ttl, settle
+// resolves the conflict and returns the error to pass to Config.OnDataLost. It does nothing if the
+// conflict is permanent.
+func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, permanent bool) {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	if ci.sharedID {
+		return nil, true
+	}
+	now := time.Now()
+	if !ci.lastSeen.Before(ci.lastCheck) { // a member has responded since the last checks
+		// Cap the step, so that a process pause doesn't count: no checks were sent during it.
+		ci.soleFor += min(now.Sub(ci.countedTo), 2*checkInterval)
+	}
+	ci.countedTo = now
+	if ci.conflict != nil && ttl > 0 && ci.soleFor > ttl {
+		ci.conflict = nil
+		h.reset()
+		lost = fmt.Errorf("%w: only cluster %x is responding", failure.ErrRolledBack, ci.id)
+	}
+	return lost, false
+}
+
+// beginChecks reports whether identity checks may begin now, and records their start if so.
+func (ci *clusterIdentity) beginChecks() bool {
+	ci.mu.Lock()
+	defer ci.mu.Unlock()
+	if time.Since(ci.lastCheck) < checkInterval {
+		return false
+	}
+	ci.lastCheck = time.Now()
+	return true
+}
