@@ -21,16 +21,19 @@ import (
 // A trouble slows down a cluster, or one of its members, until it is stopped.
 type trouble struct {
 	name  string
+	hangs bool // a member never responds, so gRPC keepalives make a difference
 	begin func(*etcdtest.Cluster) (stop func())
 }
 
 var troubles = []trouble{
-	{"healthy", func(*etcdtest.Cluster) func() { return func() {} }},
-	{"members run 18% of the time", func(c *etcdtest.Cluster) func() { return throttle(c, 0.18, 0, 1, 2) }},
-	{"members run 12% of the time", func(c *etcdtest.Cluster) func() { return throttle(c, 0.12, 0, 1, 2) }},
-	{"one follower runs 2% of the time", func(c *etcdtest.Cluster) func() { return throttle(c, 0.02, afterLeader(c, 1)) }},
-	{"one follower frozen", func(c *etcdtest.Cluster) func() { return freeze(c, afterLeader(c, 1)) }},
-	{"the leader frozen", func(c *etcdtest.Cluster) func() { return freeze(c, afterLeader(c, 0)) }},
+	{"healthy", false, func(*etcdtest.Cluster) func() { return func() {} }},
+	{"members run 18% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.18, 0, 1, 2) }},
+	{"members run 15% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.15, 0, 1, 2) }},
+	{"members run 12% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.12, 0, 1, 2) }},
+	{"the leader runs 15% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.15, afterLeader(c, 0)) }},
+	{"one follower runs 2% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.02, afterLeader(c, 1)) }},
+	{"one follower frozen", true, func(c *etcdtest.Cluster) func() { return freeze(c, afterLeader(c, 1)) }},
+	{"the leader frozen", true, func(c *etcdtest.Cluster) func() { return freeze(c, afterLeader(c, 0)) }},
 }
 
 // afterLeader returns the member that comes n after the etcd leader.
@@ -101,20 +104,33 @@ func mutexCaller(config clientv3.Config) caller {
 	}, cli.Close}
 }
 
+// withoutKeepalives is like mutexCaller, but turns gRPC keepalives off, as clientv3 does by default.
+func withoutKeepalives(config clientv3.Config) caller {
+	config.DialKeepAliveTime = 0
+	return mutexCaller(config)
+}
+
 // degraded compares locker with etcd's Mutex on a slow or failing cluster. Each client acquires and
 // releases a new lock about twice a second.
 func degraded() {
-	clients, length := 200, 15*time.Second
-	if *quick {
-		clients, length = 10, 500*time.Millisecond
-	}
-	header("cluster", "client", "calls", "failed", "median, ms", "p99, ms", "slowest, ms", "proposals per call", "RPCs per call")
+	header("cluster", "client", "calls", "failed", "last failure, s", "median, ms", "p99, ms", "slowest, ms", "proposals per call", "RPCs per call")
 	for _, t := range troubles {
-		if !regexp.MustCompile(*rows).MatchString(t.name) {
-			continue
+		clients, length := 200, 15*time.Second
+		switch {
+		case *quick:
+			clients, length = 10, 500*time.Millisecond
+		case t.hangs: // gRPC keepalives take 13 s to drop a member
+			length *= 2
 		}
-		row(append([]string{t.name, "locker"}, endure(t, lockerCaller, clients, length)...)...)
-		row(append([]string{"", "`Mutex`"}, endure(t, mutexCaller, clients, length)...)...)
+		measure := func(client string, connect func(clientv3.Config) caller) {
+			if regexp.MustCompile(*rows).MatchString(t.name + ", " + client) {
+				row(append([]string{t.name, client}, endure(t, connect, clients, length)...)...)
+			}
+		}
+		measure("locker", lockerCaller)
+		if measure("`Mutex`", mutexCaller); t.hangs {
+			measure("`Mutex`, no keepalives", withoutKeepalives)
+		}
 	}
 }
 
@@ -126,24 +142,25 @@ func endure(t trouble, connect func(clientv3.Config) caller, clients int, length
 	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3, Etcd: strings.Fields(*server)})
 	check(errors.Join(err, os.Setenv("GOMAXPROCS", threads)))
 	defer func() { check(cluster.Close()) }()
-	config, callers := clientv3.Config{Endpoints: cluster.Endpoints(), Logger: etcd.Logger}, make([]caller, clients)
+	config, callers := configOf(cluster), make([]caller, clients)
 	syncutil.For(clients, 8, func(i int) { callers[i] = connect(config) })
 	// An error only means that a lease is left behind, in a cluster that is about to be deleted.
 	defer syncutil.ForEach(callers, clients, func(c caller) { c.close() })
 
 	proposals, rpcs := load(cluster)
-	stop, end := t.begin(cluster), time.Now().Add(length)
-	var mu sync.Mutex // guards took and failed
+	stop, start := t.begin(cluster), time.Now()
+	var mu sync.Mutex // guards the variables below
 	var took []float64
+	var lastFailure time.Duration // when the last failed call returned
 	failed := 0
 	syncutil.For(clients, clients, func(i int) {
-		for n := 0; n == 0 || time.Now().Before(end); n++ {
+		for n := 0; n == 0 || time.Since(start) < length; n++ {
 			time.Sleep(rand.N(time.Second))
 			began := time.Now()
 			err := callers[i].call(fmt.Sprint("bench/degraded/", i, "/", n))
 			mu.Lock()
 			if took = append(took, time.Since(began).Seconds()*1000); err != nil {
-				failed++
+				failed, lastFailure = failed+1, time.Since(start)
 			}
 			mu.Unlock()
 		}
@@ -152,7 +169,7 @@ func endure(t trouble, connect func(clientv3.Config) caller, clients int, length
 	proposalsAfter, rpcsAfter := load(cluster)
 	calls := float64(len(took))
 	return []string{
-		fmt.Sprint(len(took)), fmt.Sprint(failed),
+		fmt.Sprint(len(took)), fmt.Sprint(failed), fmt.Sprintf("%.0f", lastFailure.Seconds()),
 		fmt.Sprintf("%.0f", quantile(took, 0.5)), fmt.Sprintf("%.0f", quantile(took, 0.99)), fmt.Sprintf("%.0f", took[len(took)-1]),
 		fmt.Sprintf("%.2f", (proposalsAfter-proposals)/calls), fmt.Sprintf("%.2f", (rpcsAfter-rpcs)/calls),
 	}

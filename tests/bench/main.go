@@ -17,9 +17,11 @@ import (
 	"runtime/pprof"
 	"slices"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
@@ -46,8 +48,7 @@ func main() {
 	}
 	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3})
 	check(err)
-	// The logger discards everything.
-	etcd = clientv3.Config{Endpoints: cluster.Endpoints(), Logger: clientv3.NewCtxClient(ctx).GetLogger()}
+	etcd = configOf(cluster)
 	for _, table := range []struct {
 		name  string
 		print func()
@@ -62,6 +63,11 @@ func main() {
 		}
 	}
 	check(cluster.Close())
+}
+
+// configOf returns locker's default configuration for a cluster. The baselines use it too.
+func configOf(c *etcdtest.Cluster) clientv3.Config {
+	return locker.Config(c.Endpoints(), 5*time.Second)
 }
 
 // check exits if err is non-nil. The cluster shuts down with the process.

@@ -22,15 +22,15 @@ type workload struct {
 func pairs() {
 	header("cluster and goroutines", "client", "pairs per second", "locker's ratio", "client, µs", "etcd, µs", "group size")
 	onClusters(func(cluster string, etcd clientv3.Config) {
-		for _, n := range []int{1, 16, 240, 256} {
+		for _, n := range []int{1, 16, 240} {
 			name := fmt.Sprint(cluster, ", ", n)
 			if !regexp.MustCompile(*rows).MatchString(name) {
 				continue
 			}
-			all := []workload{separateLocks(lockUnlock, etcd, n), separateLocks(mutex, etcd, n)}
+			all := []workload{separateLocks(lockUnlock, etcd, n)}
 			if n == 1 {
 				all = append(all, separateLocks(bare, etcd, n))
-			} else if n <= 240 { // two full batches
+			} else { // 240 operations are two full batches
 				all = append(all, batches("full batches", etcd, n, true), batches("full batches, no reads", etcd, n, false))
 			}
 			compare(name, etcd, all)
@@ -42,7 +42,7 @@ func pairs() {
 func onClusters(f func(name string, etcd clientv3.Config)) {
 	single, err := etcdtest.Start(ctx, etcdtest.Options{Members: 1})
 	check(err)
-	f("1 member", clientv3.Config{Endpoints: single.Endpoints(), Logger: etcd.Logger})
+	f("1 member", configOf(single))
 	check(single.Close())
 	f("3 members", etcd)
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/PumpkinSeed/locker"
 )
@@ -26,7 +25,6 @@ type way struct {
 var (
 	lockUnlock = way{"locker", openLocker(callLock)}
 	lockWait   = way{"locker", openLocker(callLockWait)}
-	mutex      = way{"`Mutex`", openMutex}
 	bare       = way{"bare transactions", openBare}
 )
 
@@ -59,16 +57,6 @@ func openLocker(acquire func(locker.Client, string) locker.Report) func(clientv3
 				func() error { return r.Unlock() },
 			}
 		}
-	}
-}
-
-func openMutex(etcd clientv3.Config) func(string) lock {
-	cli, lease := connect(etcd)
-	session, err := concurrency.NewSession(cli, concurrency.WithLease(lease))
-	check(err)
-	return func(name string) lock {
-		m := concurrency.NewMutex(session, name)
-		return lock{func() error { return m.TryLock(ctx) }, func() error { return m.Unlock(ctx) }}
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -18,13 +19,12 @@ const etcdModule = "go.etcd.io/etcd/client/v3"
 
 func lockerPeer(b backend) peer {
 	return peer{
-		library: "locker",
-		modules: []string{"github.com/PumpkinSeed/locker", etcdModule},
-		settings: fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; gRPC keepalive ping after %v idle",
-			ttl(), renewal(), locker.Config(b.Addrs, 0).DialKeepAliveTime),
-		shared:  true,
-		server:  b,
-		connect: func(ctx context.Context) (*client, error) { return openLocker(ctx, b.Addrs) },
+		library:  "locker",
+		modules:  []string{"github.com/PumpkinSeed/locker", etcdModule},
+		settings: etcdSettings(),
+		shared:   true,
+		server:   b,
+		connect:  func(ctx context.Context) (*client, error) { return openLocker(ctx, b.Addrs) },
 	}
 }
 
@@ -57,7 +57,7 @@ func mutexPeer(b backend) peer {
 	return peer{
 		library:  "etcd's `Mutex`",
 		modules:  []string{etcdModule},
-		settings: fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; one session per client", ttl(), renewal()),
+		settings: etcdSettings() + "; one session per client",
 		server:   b,
 		connect:  func(ctx context.Context) (*client, error) { return openMutex(ctx, b.Addrs) },
 	}
@@ -88,13 +88,15 @@ func openMutex(ctx context.Context, endpoints []string) (*client, error) {
 	}, nil
 }
 
+// etcdConfig returns locker's default configuration, which Mutex gets too, and counts its requests.
 func etcdConfig(endpoints []string) (clientv3.Config, *counter) {
-	sent := new(counter)
-	return clientv3.Config{
-		Endpoints:   endpoints,
-		Logger:      clientv3.NewCtxClient(context.Background()).GetLogger(), // a no-op logger
-		DialOptions: []grpc.DialOption{grpc.WithStatsHandler(sent)},
-	}, sent
+	config, sent := locker.Config(endpoints, 5*time.Second), new(counter)
+	config.DialOptions = append(config.DialOptions, grpc.WithStatsHandler(sent))
+	return config, sent
+}
+
+func etcdSettings() string {
+	return fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; gRPC keepalive ping after %v idle", ttl(), renewal(), locker.Config(nil, 0).DialKeepAliveTime)
 }
 
 // A counter counts the gRPC messages that an etcd client sends, including those on streams.

@@ -52,6 +52,8 @@ func peersOf(b backends) []peer {
 		mutexPeer(b.Etcd),
 		lockerPeer(b.EtcdCluster),
 		mutexPeer(b.EtcdCluster),
+		lockerPeer(b.EtcdZones),
+		mutexPeer(b.EtcdZones),
 		rueidisPeer(b.Redis),
 		redsyncPeer(b.Redis, 0),
 		redsyncPeer(b.Redis, fastRetry),

@@ -31,13 +31,16 @@ const (
 	fsyncEverySec = "everysec"
 )
 
+// zoneDelay is the one-way delay between members in different availability zones.
+const zoneDelay = 2 * time.Millisecond
+
 // A backend describes a running server or cluster. It is zero if the server is not installed.
 type backend struct {
 	Name, Version, Settings string
 	Addrs                   []string
 }
 
-type backends struct{ Etcd, EtcdCluster, Redis, RedisEverySec, Postgres backend }
+type backends struct{ Etcd, EtcdCluster, EtcdZones, Redis, RedisEverySec, Postgres backend }
 
 // servers owns the processes and directories behind the backends.
 type servers struct {
@@ -51,11 +54,14 @@ type servers struct {
 // start starts etcd, and Redis and PostgreSQL if they are in PATH. The caller must call stop even
 // if start fails.
 func (s *servers) start(ctx context.Context) (err error) {
-	if s.Etcd, err = s.startEtcd(ctx, 1); err != nil {
+	if s.Etcd, err = s.startEtcd(ctx, 1, 0); err != nil {
 		return fmt.Errorf("start etcd: %w", err)
 	}
-	if s.EtcdCluster, err = s.startEtcd(ctx, 3); err != nil {
+	if s.EtcdCluster, err = s.startEtcd(ctx, 3, 0); err != nil {
 		return fmt.Errorf("start etcd cluster: %w", err)
+	}
+	if s.EtcdZones, err = s.startEtcd(ctx, 3, zoneDelay); err != nil {
+		return fmt.Errorf("start etcd cluster with a delay: %w", err)
 	}
 	if installed("redis-server") {
 		if s.Redis, err = s.startRedis(ctx, fsyncAlways); err != nil {
@@ -83,8 +89,8 @@ func installed(program string) bool {
 }
 
 // startEtcd runs the etcd in PATH, or else builds the version that the tests module requires.
-func (s *servers) startEtcd(ctx context.Context, members int) (backend, error) {
-	options := etcdtest.Options{Members: members, Heartbeat: 100 * time.Millisecond, Election: time.Second}
+func (s *servers) startEtcd(ctx context.Context, members int, delay time.Duration) (backend, error) {
+	options := etcdtest.Options{Members: members, Delay: delay, Heartbeat: 100 * time.Millisecond, Election: time.Second}
 	if path, err := exec.LookPath("etcd"); err == nil {
 		options.Etcd = []string{path}
 	}
@@ -103,8 +109,12 @@ func (s *servers) startEtcd(ctx context.Context, members int) (backend, error) {
 	if err != nil {
 		return backend{}, err
 	}
+	name := "etcd, " + count(members, "member")
+	if delay > 0 {
+		name += fmt.Sprintf(" %d ms apart", delay.Milliseconds())
+	}
 	return backend{
-		Name:    "etcd, " + count(members, "member"),
+		Name:    name,
 		Version: status.Version,
 		Settings: fmt.Sprintf("every write is fsynced by a quorum (%d of %d) before the response; heartbeat %v, election timeout %v",
 			members/2+1, members, options.Heartbeat, options.Election),
