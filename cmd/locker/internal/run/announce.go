@@ -98,50 +98,77 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var following sync.WaitGroup
-	following.Go(func() {
-		ticks := time.NewTicker(announceInterval)
-		defer ticks.Stop()
-		var since string // when the holder acquired the lock, if that was during this wait
-		var token int64
-		said := time.Now()
-		for last := ""; ; {
-			select {
-			case <-ticks.C:
-			case <-ctx.Done():
-				return
-			}
-			var h state.Holder
-			var holder, rest string // empty if unknown
-			holders, waiters, err := state.HoldersOf(ctx, c, queue)
-			if err == nil && len(holders) > 0 && len(waiters) > 0 {
-				h = holders[0]
-				// Skip readers, because the next one in the list may have held the lock all along.
-				if token != 0 && token != h.Token && h.Mode != state.Reading {
-					since = time.Now().Format(" since 15:04")
-				}
-				token = h.Token
-				if slots == 0 {
-					holder = ", held by " + h.String() + since
-				}
-				if len(holders) > 1 && slots == 0 {
-					holder += " and other readers"
-				}
-				rest = "; " + place(c, waiters)
-			}
-			// The expiry of a detached lock changes every second, so it is not part of the
-			// comparison and is read only for a line that will be printed.
-			text, waited := holder+h.LeaseNote()+rest, ""
-			if time.Since(said) >= repeatInterval {
-				waited = " for " + a.waited()
-			} else if text == "" || text == last {
-				continue
-			}
-			a.say("waiting for " + what + waited + holder + state.WithExpiry(ctx, c.Etcd, h).LeaseNote() + rest)
-			last, said, a.waiting = text, time.Now(), what
-		}
-	})
+	following.Go(func() { a.poll(ctx, what, &queueReader{conn: c, queue: queue, semaphore: slots > 0}) })
 	return func() {
 		cancel()
 		following.Wait()
 	}
+}
+
+// poll reads the queue until ctx is done. It prints the status whenever it changes, and at least
+// once per repeatInterval. what names the lock or semaphore.
+func (a *announcer) poll(ctx context.Context, what string, r *queueReader) {
+	ticks := time.NewTicker(announceInterval)
+	defer ticks.Stop()
+	last, said := "", time.Now()
+	for {
+		select {
+		case <-ticks.C:
+		case <-ctx.Done():
+			return
+		}
+		status := r.read(ctx)
+		text, waited := status.String(), ""
+		if time.Since(said) >= repeatInterval {
+			waited = " for " + a.waited()
+		} else if text == "" || text == last {
+			continue
+		}
+		// The expiry of a detached lock changes every second, so it is not part of the comparison
+		// and is read only for a line that will be printed.
+		status.holder = state.WithExpiry(ctx, r.conn.Etcd, status.holder)
+		a.say("waiting for " + what + waited + status.String())
+		last, said, a.waiting = text, time.Now(), what
+	}
+}
+
+// A queueStatus describes who holds a lock and where this program is in the queue. The zero value
+// means that both are unknown, and prints as "".
+type queueStatus struct {
+	holder        state.Holder // the first one, if there are several
+	heldBy, place string
+}
+
+func (s queueStatus) String() string { return s.heldBy + s.holder.LeaseNote() + s.place }
+
+// A queueReader reads the queue of a lock or semaphore, and notices handoffs between its reads.
+type queueReader struct {
+	conn      *connect.Conn
+	queue     string
+	semaphore bool
+
+	token int64  // the holder's fencing token at the last read
+	since string // when the holder acquired the lock, if that was during this wait
+}
+
+// read returns the current status, or the zero value if it is unknown.
+func (r *queueReader) read(ctx context.Context) queueStatus {
+	holders, waiters, err := state.HoldersOf(ctx, r.conn, r.queue)
+	if err != nil || len(holders) == 0 || len(waiters) == 0 {
+		return queueStatus{}
+	}
+	h := holders[0]
+	// Skip readers, because the next one in the list may have held the lock all along.
+	if r.token != 0 && r.token != h.Token && h.Mode != state.Reading {
+		r.since = time.Now().Format(" since 15:04")
+	}
+	r.token = h.Token
+	status := queueStatus{holder: h, place: "; " + place(r.conn, waiters)}
+	if !r.semaphore {
+		status.heldBy = ", held by " + h.String() + r.since
+		if len(holders) > 1 {
+			status.heldBy += " and other readers"
+		}
+	}
+	return status
 }
