@@ -32,58 +32,86 @@ import (
 // changed since they were read. No other client may acquire the lock before the holders have
 // noticed the loss, so TakeAway overwrites their keys under a temporary lease, waits, and then
 // revokes that lease. If this program is killed meanwhile, the lock is released when the lease
-// expires.
+// expires. holders must not be empty.
 //
 // If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
 // in that state, except on etcd versions whose quota ignores nested transactions.
 func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
-	limit := func() etcd.Limit { return c.Etcd.Within(context.Background()) }
 	ttls, within := map[int64]time.Duration{}, stopGrace
 	for _, id := range state.LeasesOf(holders) {
-		ttl, _, err := c.Etcd.TimeToLive(limit(), id)
+		ttl, _, err := c.Etcd.TimeToLive(limit(c), id)
 		if err != nil {
 			return c.Explain(err)
 		}
 		ttls[id], within = ttl, max(within, longestWait(ttl))
 	}
-	own, err := c.Etcd.GrantUnrenewed(limit(), within+c.Etcd.Timeout+time.Second, keys.PlaceholderTag)
+	own, err := c.Etcd.GrantUnrenewed(limit(c), within+c.Etcd.Timeout+time.Second, keys.PlaceholderTag)
 	full := errors.Is(err, rpctypes.ErrNoSpace)
 	if err != nil && !full {
 		return c.Explain(err)
 	}
 	interrupted := finishFirst(within)
 	defer func() { err = cmp.Or(err, interrupted()) }()
+	if full {
+		return deleteAndAwait(c, holders, ttls)
+	}
+
 	value := "locker release on " + proc.Name(os.Getpid())
+	err = changeAll(c, holders, func(key string) *pb.RequestOp { return keys.Put(key, value, own) })
+	if exit.StatusOf(err) == exit.Denied { // no key uses the lease
+		c.Etcd.Revoke(limit(c), own) // if this fails, the lease expires by itself
+	}
+	if err != nil {
+		return err
+	}
+	if terminal.Is(os.Stderr) {
+		fmt.Fprintln(os.Stderr, "locker: waiting for the holder to notice the loss; the lock will be free within", within)
+	}
+	awaitAll(c, holders[0].Name, ttls)
+	_, err = c.Etcd.Revoke(limit(c), own) // deletes the keys
+	return c.Explain(err)
+}
+
+// limit returns the limit for one request, which no signal cancels.
+func limit(c *connect.Conn) etcd.Limit { return c.Etcd.Within(context.Background()) }
+
+// deleteAndAwait is the fallback of [TakeAway] when etcd is out of space.
+func deleteAndAwait(c *connect.Conn, holders []state.Holder, ttls map[int64]time.Duration) error {
+	if err := changeAll(c, holders, keys.Delete); err != nil {
+		return err
+	}
+	awaitAll(c, holders[0].Name, ttls)
+	return nil
+}
+
+// changeAll applies op to the key of each holder that is unchanged since it was read. If all the
+// holders have changed, it returns a [NewHolderError].
+func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) error {
 	var gone error
-	taken := 0
+	applied := false
 	for _, h := range holders {
-		op := keys.Put(h.Name, value, own)
-		if full {
-			op = keys.Delete(h.Name)
-		}
-		switch err := change(c, h, op); {
+		switch err := change(c, h, op(h.Name)); {
 		case err == nil:
-			taken++
+			applied = true
 		case exit.StatusOf(err) == exit.Denied: // this holder changed, but other readers may remain
 			gone = err
 		default:
 			return err
 		}
 	}
-	if taken == 0 {
-		if !full {
-			c.Etcd.Revoke(limit(), own) // if this fails, the lease expires by itself
-		}
-		return gone
+	if applied {
+		return nil
 	}
-	if terminal.Is(os.Stderr) && !full {
-		fmt.Fprintln(os.Stderr, "locker: waiting for the holder to notice the loss; the lock will be free within", within)
-	}
+	return gone
+}
+
+// awaitAll calls [awaitStop] concurrently for each lease in ttls, and warns if a holder is stuck.
+func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 	var noticing sync.WaitGroup
 	var stuck atomic.Bool
 	for id, ttl := range ttls {
 		noticing.Go(func() {
-			if awaitStop(c.Etcd, holders[0].Name, id, ttl) {
+			if awaitStop(c.Etcd, key, id, ttl) {
 				stuck.Store(true)
 			}
 		})
@@ -92,12 +120,6 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	if stuck.Load() {
 		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease; if it is a `locker run`, some of its processes may have survived SIGKILL and may run alongside the next holder")
 	}
-	if !full {
-		if _, err := c.Etcd.Revoke(limit(), own); err != nil { // deletes the keys
-			return c.Explain(err)
-		}
-	}
-	return nil
 }
 
 // finishFirst keeps this program running after a signal, because exiting early would leave the lock
@@ -190,7 +212,7 @@ func Detached(c *connect.Conn, h state.Holder) error {
 
 // change applies ops unless the holder has changed. The first one overwrites or deletes its key.
 func change(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
-	r := c.Etcd.CommitAlone(c.Etcd.Within(context.Background()), &pb.TxnRequest{
+	r := c.Etcd.CommitAlone(limit(c), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),
 		Success: ops,
 		Failure: []*pb.RequestOp{keys.Get(h.Name)},
