@@ -67,21 +67,28 @@ func Run(settings *connect.Settings, pattern string) error {
 				}
 				v.scroll(a)
 			}
-		case signal := <-signals:
-			switch signal {
-			case unix.SIGWINCH:
-			case unix.SIGINT:
+		case sig := <-signals:
+			if sig == unix.SIGINT { // Ctrl-C quits, like q
 				return nil
-			case unix.SIGTSTP:
-				s.Close()
-				unix.Kill(os.Getpid(), unix.SIGSTOP)
-				s, err = terminal.OpenScreen()
-			default:
-				return exit.BySignal(signal.(syscall.Signal))
 			}
+			s, err = handleSignal(s, sig)
 		}
 		if err != nil {
 			return c.Explain(err)
 		}
 	}
+}
+
+// handleSignal returns the screen to draw on after a signal, or an error if top must exit. The
+// screen is nil if it was closed and could not be reopened.
+func handleSignal(s *terminal.Screen, sig os.Signal) (*terminal.Screen, error) {
+	switch sig {
+	case unix.SIGWINCH: // the next frame uses the new size
+		return s, nil
+	case unix.SIGTSTP:
+		s.Close()
+		unix.Kill(os.Getpid(), unix.SIGSTOP)
+		return terminal.OpenScreen()
+	}
+	return s, exit.BySignal(sig.(syscall.Signal))
 }
