@@ -46,6 +46,18 @@ type BySignal syscall.Signal
 
 func (BySignal) Error() string { return "" }
 
+// HasMessage reports whether [Report] prints err. A nil error has no message, and neither does one
+// that only passes on an exit status or a signal.
+func HasMessage(err error) bool {
+	switch err := err.(type) { // not errors.As, because wrapping an error adds a message
+	case nil, BySignal:
+		return false
+	case Failure:
+		return err.Text != ""
+	}
+	return true
+}
+
 // Urgent reports whether a signal is a request to exit. SIGHUP doesn't count while the command is
 // running, because it may only be asking the command to reload its configuration.
 func Urgent(s os.Signal, running bool) bool {

@@ -63,13 +63,17 @@ func (h *held) fail(o Options, err error) error {
 			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w", err, unrecorded)
 		}
 		return fmt.Errorf("%w; this tick will not be retried", err)
-	case exit.StatusOf(err) == exit.Lost && err.Error() != "": // only the holder may write the record
+	case isLockLoss(err): // only the holder may write the record
 	default:
 		// Only monitoring needs this record, so it gets one attempt and its error is ignored.
 		atEnd(h, func() error { return h.record(failure) })
 	}
 	return err
 }
+
+// isLockLoss reports whether a run failed because it lost a lock. A command may exit with the same
+// status by itself, but that error has no message.
+func isLockLoss(err error) bool { return exit.StatusOf(err) == exit.Lost && exit.HasMessage(err) }
 
 // isComplete reports whether a job has completed this run's tick or a later one.
 func (o *Options) isComplete(j job.Job) bool {

@@ -65,7 +65,7 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 		began = true
 		return held.runCommand(o, signals)
 	})
-	held.failed = err != nil && err.Error() != ""
+	held.failed = exit.HasMessage(err)
 	held.hurry = held.hurry || exit.StatusOf(err) > exit.Signal
 	if lost := held.releaseAll(); lost != nil && !held.failed {
 		err = lost
