@@ -21,7 +21,8 @@ Waits for the lock as locker run does, detaches it, and prints its fencing
 token. The lock stays held until someone releases it or its TTL expires. Your
 script is neither notified nor stopped when that happens, so prefer locker run
 for work that fits in one command. While it waits, acquire reports its
-progress on standard error.
+progress on standard error. TIME is a duration such as 1m30s or 7d, or a
+number of seconds.
 
 Locks are not reentrant: a locker run or acquire with the same NAME waits for
 this lock, even in the script that holds it.
