@@ -34,10 +34,10 @@ func (c *Settings) Command(subcommand, name string) string {
 	return strings.Join(append(words, show.Word(name)), " ")
 }
 
-// credentials returns the user and password to authenticate with. If the user was given without a
-// password, as in the output of [Settings.Command], the password comes from ETCDCTL_USER if that
-// variable names the same user, or else from the configuration file if the file names the same user
-// and endpoints.
+// credentials returns the user and password to authenticate with. A missing password, as in the
+// output of [Settings.Command], comes from ETCDCTL_USER or else from the configuration file. A
+// stored password is used only for the user it belongs to, and the file's only for the file's
+// endpoints.
 func (c *Settings) credentials() (user, password string) {
 	if user, password = splitUser(c.user, c.password); user == "" || password != "" {
 		return user, password

@@ -94,10 +94,10 @@ func nameOf(pid int) string {
 	return fmt.Sprintf("%d (%s)", pid, show.Text(text[:end]))
 }
 
-// Emptied returns the path of the empty file that the command's output would have gone to, either
-// directly or through a pipeline, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`. It returns
-// "" if there is no such file, if the file is opened for appending, or if the output is inherited
-// from a calling script, which may write more to it.
+// Emptied returns the path of the output file that the shell truncated for this command, or "" if
+// there is none. It follows pipelines, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`. Output
+// that is opened for appending doesn't count, nor does output inherited from a calling script,
+// which may write more to it.
 func Emptied() string {
 	process := "self"
 	for range 10 { // follow a pipeline of up to 10 commands

@@ -74,9 +74,9 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 // isLate reports whether a holder that kept its lease for this long after the overwrite was slow to
 // stop. last is the latest read of that lease.
 //
-// A holder that has only just acquired its lock doesn't watch the key yet. It notices the loss at
-// its next check, which coincides with a keepalive and can be a third of the TTL away. Until then,
-// the only sign of a stuck holder is that it gives up on schedule while no check is due.
+// A holder may need a third of its TTL to notice the loss, because a new holder doesn't watch its
+// key yet and only checks it with each keepalive. An earlier revocation is late only if its timing
+// matches giveUp and no such check explains it.
 func isLate(took, ttl time.Duration, last state.Lifetime) bool {
 	if took > max(slow, ttl/3+slack) {
 		return true

@@ -122,10 +122,10 @@ func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 	}
 }
 
-// finishFirst keeps this program running after a signal, because exiting early would leave the lock
-// held for longer than a dead holder's lease would. After the first signal, SIGINT and SIGTERM kill
-// the program. SIGHUP never does, because closing a terminal can send it twice. interrupted
-// restores the default handling, and returns the first signal, if any, as an error.
+// finishFirst lets a release finish despite a signal, because exiting early would leave the lock
+// held for longer than a dead holder's lease would. Only a further SIGINT or SIGTERM kills the
+// program; SIGHUP can arrive twice when a terminal closes. interrupted restores the default
+// handling, and returns the first signal, if any, as an error.
 func finishFirst(within time.Duration) (interrupted func() error) {
 	signals, hangups, done := make(chan os.Signal, 1), make(chan os.Signal, 1), make(chan struct{})
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)

@@ -283,9 +283,9 @@ func (h *held) holderText(ctx context.Context, name, queue string, o Options) (t
 }
 
 // heldByCallers reports whether this run would deadlock by waiting for its own `locker run`
-// ancestors, because they hold the lock, every slot of the semaphore, or the read-write lock. Even
-// a reader must not wait while its caller holds a read lock, because it could queue behind a writer
-// that is waiting for the caller.
+// ancestors, because they hold the lock, every slot of the semaphore, or the read-write lock. Read
+// locks don't nest either, because the inner reader could queue behind a writer that is waiting for
+// the outer one.
 func (h *held) heldByCallers(ctx context.Context, queue string, o Options) bool {
 	callers := map[string]bool{}
 	for _, entry := range append(strings.Fields(os.Getenv(heldVariable)), proc.AncestorsEnv(heldVariable)...) {

@@ -56,8 +56,8 @@ func (h *held) fail(o Options, err error) error {
 	failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
 	switch {
 	// Every retry would repeat the command's work and leave the same processes behind, so skip the
-	// tick, as Schedule does after a panic. A run that a signal interrupted is still retried. So is
-	// a numeric tick, because rerunning a failed pipeline must not pass without doing anything.
+	// tick, as Schedule does after a panic. Never skip after a signal, which may be the cause, or
+	// for a numeric tick, because rerunning a failed pipeline must not pass without doing anything.
 	case errors.Is(err, errCutShort) && !h.hurry && !job.IsNumber(o.tick):
 		if unrecorded := h.finish(failure.Skip(o.nextTick(h.job))); unrecorded != nil {
 			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w", err, unrecorded)
