@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-func throughputRounds() int           { return fullOrQuick(5, 1) }
+func throughputRounds() int           { return fullOrQuick(11, 1) }
 func throughputWindow() time.Duration { return fullOrQuick(500*time.Millisecond, 80*time.Millisecond) }
 
 // pairs measures uncontended throughput.
