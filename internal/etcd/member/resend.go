@@ -119,7 +119,11 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	case m.Backstopped:
 		return time.Time{}, false
 	}
-	return later(lost, m.Sent.Add((v.overdue+m.Limit)/2)), true
+	wait := (v.overdue + m.Limit) / 2
+	if v.termThen == 0 { // a new client can't tell whether there has been an election
+		wait = min(wait, usualStall)
+	}
+	return later(lost, m.Sent.Add(wait)), true
 }
 
 // resendBlindlyAt returns when to resend a message that a quick probe has overtaken, if that probe

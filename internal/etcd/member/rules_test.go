@@ -121,6 +121,7 @@ func TestRules(t *testing.T) {
 		{"overload with one endpoint", 1, Request, timeout, func(s *scene) { s.probe(25*ms, 1500*ms, 0, 0, 0) }, 6 * time.Second, false},
 		{"slow writes but quick reads", 3, Request, timeout, func(s *scene) { s.delay = 8 * time.Second; quick(25 * ms)(s) }, 8 * time.Second, false},
 		{"request dropped", 3, Request, timeout, quick(25 * ms), backstop, false},
+		{"first request dropped by an election that has just ended", 3, Request, timeout, func(s *scene) { s.term = 0; quick(500 * ms)(s) }, time.Second, false},
 		{"request dropped by the only member", 1, Request, timeout, behindProxy(25*ms, 1, 1, 1), backstop, false},
 		{"request dropped twice", 3, Request, timeout, func(s *scene) { s.message.Backstopped = true; quick(25 * ms)(s) }, never, false},
 		{"no quorum, or packets dropped", 3, Request, timeout, func(s *scene) { s.round(25 * ms) }, never, false},
@@ -232,6 +233,16 @@ func TestGap(t *testing.T) {
 	assert.Equal(t, 400*ms, gap(took(2*time.Second), minOverdue, start), "election")
 	assert.Equal(t, maxWait, gap(took(2*time.Second), 8*time.Second, start), "overload")
 	assert.Zero(t, gap(took(2*time.Second), 8*time.Second, at(time.Minute)), "overload a minute ago")
+}
+
+// A member that is 40 ms away is no match for a near one for long, however slow that has been.
+func TestCost_ForgetsASlowSpell(t *testing.T) {
+	near, far := speed{used: start}.afterResponse(ms), speed{used: at(time.Minute)}.afterResponse(40*ms)
+	for range 10 {
+		near = near.afterResponse(2 * time.Second)
+	}
+	require.Greater(t, near.cost(start), far.cost(at(time.Minute)))
+	require.Less(t, near.cost(at(time.Minute)), far.cost(at(time.Minute)))
 }
 
 func TestCandidates(t *testing.T) {

@@ -22,7 +22,7 @@ func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 	responded := func(within time.Duration) bool {
 		ctx, cancel := context.WithTimeout(s.config.Life, within)
 		defer cancel()
-		return s.await(ctx, func() bool { return s.first.arrived.After(began) }) || s.config.Life.Err() != nil
+		return s.await(ctx, func() bool { return !s.first.arrived.Before(began) }) || s.config.Life.Err() != nil
 	}
 	for turn, wait := 1, stall; !responded(wait) && time.Now().Before(end); turn++ {
 		if wait = min(stall/2, time.Until(end)); turn == turns {
@@ -82,7 +82,7 @@ func (s *Set) trySpare(old, spare *Route, began time.Time, within time.Duration)
 	defer cancel()
 	connecting, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
-	unneeded := func() bool { return old.retired || old.answer.arrived.After(began) }
+	unneeded := func() bool { return old.retired || !old.answer.arrived.Before(began) }
 	var giveUp bool
 	if !s.await(connecting, func() bool { giveUp = unneeded(); return giveUp || spare.state == connectivity.Ready }) || giveUp {
 		return false

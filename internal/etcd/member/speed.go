@@ -50,10 +50,14 @@ func (s speed) reach() time.Duration { return cmp.Or(2*s.distance, unknownLatenc
 // client measures that route again:
 //
 //   - Under load, trying a slower route adds at most 1/128 to the time that requests take.
-//   - At any load, a route that is up to 25 ms slower gets a request every few minutes, which
-//     keeps the auth token valid on its member.
+//   - A slow spell, or a pause of the client, is forgotten within half a minute.
+//   - A route that is up to 25 ms slower gets a request every few minutes, which keeps the auth
+//     token valid on its member.
 func (s speed) cost(now time.Time) time.Duration {
-	return cmp.Or(s.latency, unknownLatency) - s.passed/128 - min(now.Sub(s.used)/8192, minOverdue)
+	const memory = 30 * time.Second
+	unused := now.Sub(s.used)
+	forgotten := time.Duration(float64(s.latency-s.distance) * min(unused, memory).Seconds() / memory.Seconds())
+	return cmp.Or(s.latency, unknownLatency) - s.passed/128 - forgotten - min(unused/8192, minOverdue)
 }
 
 // forgetting reports whether the member will soon forget the auth token, unless it gets a probe.
