@@ -11,7 +11,8 @@
 //
 //   - If all members respond at about the same time, however slowly, the client keeps waiting.
 //   - If a member stays silent after another has responded, it has been overtaken. The client
-//     avoids it, and resends its messages. Probes every 5 to 60 s show when it has recovered.
+//     avoids it, and resends its messages. Probes every 5 to 60 s show when it has recovered, and
+//     one spare connection shows whether only the old connection was at fault.
 //   - If no member responds, the client's own connections may be dead. It opens spare connections,
 //     each of which replaces the old one if it responds first.
 //

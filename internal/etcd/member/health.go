@@ -198,6 +198,13 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 	return now.Sub(lastRound) >= min(lastRound.Sub(since), maxRecheck)
 }
 
+// spareDue reports whether it is time to find out whether a member that stays silent is at fault,
+// or just the connection to it. That is so once, at the first recheck after it has turned bad.
+func (h *health) spareDue(now time.Time) bool {
+	late := h.lateBy(now)
+	return h.rank() == silent && late >= usualStall && late < usualStall+minRecheck
+}
+
 func later(a, b time.Time) time.Time {
 	if a.After(b) {
 		return a

@@ -114,14 +114,18 @@ func (s *Set) patrol() {
 	}
 }
 
-// review logs the members that the client has begun or ceased to avoid, and reports whether it is
-// time to probe them.
+// review logs the members that the client has begun or ceased to avoid, tries spare connections to
+// them, and reports whether it is time to probe them.
 func (s *Set) review(now time.Time) (recheck bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	best := s.bestRank()
 	for _, on := range s.routes {
 		recheck = recheck || on.recheckDue(s.lastRound, now)
+		if on.spareDue(now) && !on.spared {
+			recheck = true // the old connection must get its chance too
+			s.startSpare(on, probeTimeout)
+		}
 		switch rank := on.rank(); {
 		case on.logged && rank == healthy:
 			on.logged = false

@@ -103,6 +103,8 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	case !h.overtaken.IsZero() && v.better:
 		wait := min(h.tolerance, max(m.Limit/4, 2*v.first.took()))
 		return later(h.overtaken.Add(wait), m.Sent.Add(min(h.reach(), m.Limit/2))), false
+	case !h.partial.IsZero() && m.Kind != Keepalive:
+		return later(v.hungBehindProxyAt(), v.resendBlindlyAt(m, minOverdue*time.Duration(m.Resends))), false
 	case h.answer.sent.Before(m.Sent), m.Kind == Keepalive:
 		return time.Time{}, false
 	}
@@ -113,9 +115,7 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	case m.Kind == Watch:
 		return lost, false
 	case m.Kind == Lookup, h.proxy, v.single && h.answer.Member == 0: // a denial names no member
-		return v.resendBlindlyAt(m), false
-	case !h.partial.IsZero():
-		return v.resendBehindProxyAt(m), false
+		return v.resendBlindlyAt(m, minTolerance*time.Duration(1+m.Resends)), false
 	case m.Backstopped:
 		return time.Time{}, false
 	}
@@ -126,17 +126,17 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	return later(lost, m.Sent.Add(wait)), true
 }
 
-// resendBlindlyAt returns when to resend a message that a quick probe has overtaken, if that probe
-// may have taken another path. The resend may fare no better, so the waits grow slowly.
-func (v *evidence) resendBlindlyAt(m Message) time.Time {
-	wait := overdue(m, v.own.distance, v.delay) + min(minTolerance*time.Duration(1+m.Resends), m.Limit/4)
+// resendBlindlyAt returns when to resend a message that may have taken another path than the probes.
+// That is the given time after it is overdue, or later if probes or requests are slow.
+func (v *evidence) resendBlindlyAt(m Message, after time.Duration) time.Time {
+	wait := overdue(m, v.own.distance, v.delay) + min(after, m.Limit/4)
 	return m.Sent.Add(max(wait, 4*v.own.answer.took(), v.delay))
 }
 
-// resendBehindProxyAt returns when to resend a message whose route has responded to only some of
-// its probes. If that lasts, the route leads to a proxy, and one of the members behind it hangs.
-func (v *evidence) resendBehindProxyAt(m Message) time.Time {
-	return later(v.own.partial.Add(tolerance(v.own.answer, v.delay)), v.resendBlindlyAt(m))
+// hungBehindProxyAt applies while the route has responded to only some of its probes. It returns
+// when that has lasted long enough to show that the route leads to a proxy with a hung member.
+func (v *evidence) hungBehindProxyAt() time.Time {
+	return v.own.partial.Add(tolerance(v.own.answer, v.delay))
 }
 
 // showsElection reports whether the probes reveal an election since a message was sent. Without
@@ -167,7 +167,7 @@ func (v *evidence) resendLoginAt(m Message) time.Time {
 	case m.Kind == RoundRobinLogin:
 		return later(h.partial.Add(wait), m.Sent.Add(wait<<min(m.Resends, 8)))
 	default:
-		return v.resendBehindProxyAt(m)
+		return later(v.hungBehindProxyAt(), v.resendBlindlyAt(m, minTolerance*time.Duration(1+m.Resends)))
 	}
 	return time.Time{}
 }

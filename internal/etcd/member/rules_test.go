@@ -130,6 +130,7 @@ func TestRules(t *testing.T) {
 		{"election, probes denied", 3, Request, timeout, election(25*ms, 0), 25 * ms, false},
 		{"long silence without an election", 3, Request, timeout, election(25*ms, 1), 5900 * ms, false},
 		{"member frozen behind a proxy", 1, Request, timeout, behindProxy(25*ms, 1, 1), 126 * ms, false},
+		{"member has been frozen behind a proxy for a while", 1, Request, timeout, behindProxy(-time.Second, 1, 1), 25 * ms, false},
 		{"proxy whose probes miss the frozen member", 1, Request, timeout, behindProxy(25*ms, 1, 2, 1), 125 * ms, false},
 		{"proxy, second resend", 1, Request, timeout, func(s *scene) { s.message.Resends = 1; behindProxy(25*ms, 1, 2, 1)(s) }, 225 * ms, false},
 		{"one endpoint, probes denied", 1, Request, timeout, behindProxy(25*ms, 0, 0, 0), 125 * ms, false},

@@ -47,12 +47,13 @@ func (s *Set) tryAgain(turn int, next time.Duration) {
 	fresh := !s.hasResponded()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	silent := slices.DeleteFunc(slices.Clone(s.routes), func(on *Route) bool { return on.asked.IsZero() || on.rank() == unreachable })
+	single := len(s.routes) == 1
+	silent := slices.DeleteFunc(slices.Clone(s.routes), func(on *Route) bool { return on.asked.IsZero() || on.rank() == unreachable && !single })
 	if len(silent) == 0 {
 		return
 	}
 	switch on := silent[turn%len(silent)]; {
-	case len(s.routes) == 1:
+	case single:
 		s.startSpare(on, next)
 	case !on.spared && !fresh:
 		s.startSpare(on, probeTimeout)
@@ -96,7 +97,7 @@ func (s *Set) trySpare(old, spare *Route, began time.Time, within time.Duration)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if unneeded() {
+	if unneeded() || old.rank() == silent && a.took() > old.reach()+minTolerance { // the member was at fault
 		return false
 	}
 	spare.speed, spare.logged = old.speed, old.logged
