@@ -12,9 +12,11 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/member"
@@ -31,6 +33,10 @@ type Source struct {
 
 	// Credentials returns the user name and password. It is nil if the client doesn't log in.
 	Credentials func() (user, password string)
+
+	// AuthToken is the one that the program's etcd client had at the start, or "". Using it saves a
+	// login, and keeps it from expiring.
+	AuthToken string
 
 	ctx       context.Context
 	first     string // the first endpoint at the start, by which clientv3 decides whether to use TLS
@@ -92,6 +98,7 @@ func fromClient(etcd *clientv3.Client, config *clientv3.Config) *Source {
 	}
 	if hasPassword {
 		s.Credentials = func() (string, string) { return etcd.Username, etcd.Password }
+		s.AuthToken = authTokenOf(etcd)
 	}
 	var blocks bool
 	config.Logger = etcd.GetLogger()
@@ -164,6 +171,23 @@ func configOf[Client any](etcd *Client) *clientv3.Config {
 		return config
 	}
 	return nil
+}
+
+// authTokenOf returns an etcd client's current auth token. That is private too, so the result is ""
+// if a version of clientv3 stores it differently.
+func authTokenOf(etcd *clientv3.Client) string {
+	private := reflect.ValueOf(etcd).Elem().FieldByName("authTokenBundle")
+	if !private.IsValid() {
+		return ""
+	}
+	bundle, ok := reflect.NewAt(private.Type(), private.Addr().UnsafePointer()).Elem().Interface().(interface {
+		PerRPCCredentials() credentials.PerRPCCredentials
+	})
+	if !ok {
+		return ""
+	}
+	metadata, _ := bundle.PerRPCCredentials().GetRequestMetadata(context.Background()) // empty after an error
+	return metadata[rpctypes.TokenFieldNameGRPC]
 }
 
 // withoutBlock removes grpc.WithBlock and the options that imply it, which would make a connection

@@ -1,8 +1,9 @@
 // Package login owns a client's auth token, which proves to etcd that the user has logged in.
 //
 // clientv3 would log in before every stream and after every rejection, on any member. So the etcd
-// clients behind the routes don't get the password. A [Session] logs in instead, once at the start
-// and once after each rejection, and the client attaches its [Token] to every request and stream.
+// clients behind the routes don't get the password. A [Session] logs in instead, once after each
+// rejection, and once at the start unless it is given an auth token. The client attaches the
+// session's [Token] to every request and stream.
 //
 // A login takes etcd about 80 ms of CPU time, even if the client cancels it. A Session therefore
 // sends one at a time, to a random healthy member, and lets it continue when its callers give up.
@@ -55,6 +56,9 @@ type Config struct {
 	// Credentials returns the user name and password. It is nil if the client doesn't log in.
 	Credentials func() (user, password string)
 
+	// AuthToken, if it isn't empty, replaces the first login.
+	AuthToken string
+
 	TTL     time.Duration // of the client's leases, which depend on the login
 	Timeout time.Duration // of the client's requests
 
@@ -74,8 +78,15 @@ type Session struct {
 	grace   time.Duration // the grace period for the member that issued the auth token
 }
 
-// NewSession returns a Session that hasn't logged in yet.
-func NewSession(config Config) *Session { return &Session{config: config, grace: minGrace} }
+// NewSession returns a Session, without logging in.
+func NewSession(config Config) *Session {
+	s := &Session{config: config, grace: minGrace}
+	if config.AuthToken != "" {
+		s.last = &Token{done: make(chan struct{}), option: bearerOf(config.AuthToken)}
+		close(s.last.done)
+	}
+	return s
+}
 
 // A Token is the outcome of a login. A nil Token stands for a client that doesn't log in.
 type Token struct {
@@ -83,7 +94,7 @@ type Token struct {
 	option     grpc.CallOption // attaches the auth token; nil if authentication was disabled
 	issuer     *member.Route
 	err        error
-	receivedAt time.Time
+	receivedAt time.Time // zero for Config.AuthToken
 }
 
 // Attach returns the options of a call, followed by one that attaches the auth token.
@@ -97,6 +108,10 @@ func (t *Token) Attach(opts ...grpc.CallOption) []grpc.CallOption {
 // A bearer passes an auth token as gRPC credentials. Unlike metadata, those are hidden from
 // interceptors, and take precedence over any metadata in the caller's context.
 type bearer map[string]string
+
+func bearerOf(authToken string) grpc.CallOption {
+	return grpc.PerRPCCredentials(bearer{rpctypes.TokenFieldNameGRPC: authToken})
+}
 
 func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
 	return b, nil
@@ -168,7 +183,7 @@ func (s *Session) authenticate(ctx context.Context, on *member.Route) (Token, er
 	case err != nil:
 		return Token{}, err
 	}
-	return Token{issuer: on, option: grpc.PerRPCCredentials(bearer{rpctypes.TokenFieldNameGRPC: resp.Token})}, nil
+	return Token{issuer: on, option: bearerOf(resp.Token)}, nil
 }
 
 // Known returns the auth token without waiting, or nil if there is none.

@@ -113,11 +113,22 @@ func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}
 	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	nearest := probeTimeout
+	for _, on := range s.routes {
+		if on.rank() == healthy && on.distance > 0 {
+			nearest = min(nearest, on.distance)
+		}
+	}
 	var lowest candidate
 	for _, on := range s.routes {
 		c := candidate{on.rank(), 1 + slices.Index(tried, on), on.cost(now)}
-		if kind.IsLogin() {
+		switch request, probe := on.reminder(nearest, now); {
+		case kind.IsLogin():
 			c.cost, on.used = rand.N(time.Second), now
+		case s.config.LogsIn && request:
+			c.cost = on.used.Sub(now) // the route that has been unused for longest goes first
+		case s.config.LogsIn && probe:
+			refresh = true
 		}
 		if best == nil || c.betterThan(lowest) {
 			best, lowest = on, c
@@ -129,7 +140,6 @@ func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}
 	best.used, best.passed = now, -best.latency
 	for _, on := range s.routes {
 		on.passed += best.latency
-		refresh = refresh || s.config.LogsIn && on.forgetting(now)
 	}
 	return best, nil, refresh
 }

@@ -39,10 +39,9 @@ func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 // tryAgain probes one of the silent routes again, over a spare connection if that may help. The
 // next turn comes after the given time.
 //
-// A single endpoint may be a load balancer that picks a member for each connection, so it gets
-// a spare in every turn, which is closed if it hasn't connected by the next. With several
-// endpoints, each gets just one, and none if etcd has never responded, because the connections are
-// then still new.
+// An endpoint may be a load balancer that picks a member for each connection, so a spare that
+// hasn't connected by the route's next turn makes room for another. A client with several endpoints
+// opens none if etcd has never responded, because its connections are then still new.
 func (s *Set) tryAgain(turn int, next time.Duration) {
 	fresh := !s.hasResponded()
 	s.mu.Lock()
@@ -55,6 +54,8 @@ func (s *Set) tryAgain(turn int, next time.Duration) {
 	switch on := silent[turn%len(silent)]; {
 	case single:
 		s.startSpare(on, next)
+	case !on.spared && !fresh && turn+len(silent) <= turns:
+		s.startSpare(on, next*time.Duration(len(silent))-minOverdue)
 	case !on.spared && !fresh:
 		s.startSpare(on, probeTimeout)
 	case on.state == connectivity.Ready && turn == turns: // finds out whether there is a leader

@@ -9,8 +9,12 @@ const (
 	// unknownLatency stands in for a latency that hasn't been measured.
 	unknownLatency = 500 * time.Millisecond
 
-	// authTokenTTL is etcd's default for how long a member keeps an auth token that it doesn't see.
+	// A member forgets an auth token that it doesn't see for a while, by default authTokenTTL, and
+	// a failover would then cause a burst of logins. So a near member gets a request once it has
+	// been unused for remindNear, and a distant one gets a probe after remindFar.
 	authTokenTTL = 5 * time.Minute
+	remindNear   = 5 * time.Second
+	remindFar    = time.Minute
 )
 
 // A speed is how quickly a route has responded to the client's own requests. Preferring the fastest
@@ -51,19 +55,24 @@ func (s speed) reach() time.Duration { return cmp.Or(2*s.distance, unknownLatenc
 //
 //   - Under load, trying a slower route adds at most 1/128 to the time that requests take.
 //   - A slow spell, or a pause of the client, is forgotten within half a minute.
-//   - A route that is up to 25 ms slower gets a request every few minutes, which keeps the auth
-//     token valid on its member.
 func (s speed) cost(now time.Time) time.Duration {
 	const memory = 30 * time.Second
 	unused := now.Sub(s.used)
 	forgotten := time.Duration(float64(s.latency-s.distance) * min(unused, memory).Seconds() / memory.Seconds())
-	return cmp.Or(s.latency, unknownLatency) - s.passed/128 - forgotten - min(unused/8192, minOverdue)
+	return cmp.Or(s.latency, unknownLatency) - s.passed/128 - forgotten
 }
 
-// forgetting reports whether the member will soon forget the auth token, unless it gets a probe.
-func (h *health) forgetting(now time.Time) bool {
+// reminder returns what the member needs now, so that it doesn't forget the auth token: the next
+// request, a probe, or neither. nearest is the shortest distance of any healthy route.
+func (h *health) reminder(nearest time.Duration, now time.Time) (request, probe bool) {
 	unused := now.Sub(later(h.used, h.answer.sent))
-	return h.rank() == healthy && h.asked.IsZero() && unused >= authTokenTTL*3/4 && unused < authTokenTTL
+	switch {
+	case h.rank() != healthy, h.distance == 0:
+		return false, false
+	case h.distance <= nearest+minOverdue:
+		return unused >= remindNear, false
+	}
+	return false, h.pending == 0 && unused >= remindFar && unused < authTokenTTL
 }
 
 // A candidate is a route that a message could take.

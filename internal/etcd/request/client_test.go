@@ -210,10 +210,14 @@ func TestClient_OneLoginPerAuthToken(t *testing.T) {
 		w.loginTime.Store(int64(80 * time.Millisecond))
 		c, etcd := create(w, context.Background(), w.config(all...))
 		survives := w.hold(c)
-		for logins := range 3 {
+		first := 1
+		if etcd != nil { // locker starts with its auth token
+			first = 0
+		}
+		for rejections := range 3 {
 			require.NoError(t, work(c))
 			survives()
-			require.EqualValues(t, logins+1, w.logins.Load())
+			require.EqualValues(t, first+rejections, w.logins.Load())
 			w.ExpireTokens()
 		}
 		if etcd != nil {
@@ -305,7 +309,7 @@ func TestClient_EtcdClientIsClosed(t *testing.T) {
 					w.ExpireTokens()
 					calls.Go(func() { assert.ErrorIs(t, work(c), failure.ErrConnClosed) })
 					time.Sleep(time.Second)
-					require.EqualValues(t, 2, w.logins.Load())
+					require.EqualValues(t, 1, w.logins.Load())
 				}
 				closed := time.Now()
 				etcd.Close()
