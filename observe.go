@@ -43,7 +43,7 @@ type Stats struct {
 
 	// Request counters.
 	Requests     int64 // requests sent to etcd: transactions, lease grants, keepalives and probes
-	Hedges       int64 // the subset of Requests that were resent because of a bad member or an election
+	Hedges       int64 // the subset of Requests that repeated an overdue request or keepalive
 	Transactions int64 // transactions, each counted once however often it was sent
 	Operations   int64 // lock operations in those transactions
 

@@ -50,7 +50,7 @@ groups:
           severity: warning
         annotations:
           summary: Client {{ $labels.client }} on {{ $labels.instance }} is resending more than 10% of its requests.
-          description: etcd members keep failing, or etcd keeps electing new leaders.
+          description: etcd members keep failing or respond slowly, or etcd keeps electing new leaders.
 
       - alert: LockerStreamsMove
         expr: increase(locker_streams_moved_total[5m]) > 0

@@ -121,7 +121,7 @@ func figures(s locker.Stats) []figure {
 		{"locker_waiting", "Number of goroutines currently waiting for a lock.", gauge, float64(s.Waiting)},
 		{"locker_renewal_delay_seconds", "Latency of the most recent lease renewal (keepalive).", gauge, s.RenewalDelay.Seconds()},
 		{"locker_requests_total", "Total number of requests sent to etcd.", counter, float64(s.Requests)},
-		{"locker_hedges_total", "Total number of requests that were resent because of a bad etcd member or an election.", counter, float64(s.Hedges)},
+		{"locker_hedges_total", "Total number of requests and keepalives that were resent because they were overdue.", counter, float64(s.Hedges)},
 		{"locker_streams_moved_total", "Total number of times the client moved its watches off a stalled or broken stream.", counter, float64(s.StreamsMoved)},
 		{"locker_events_missed_total", "Total number of lock events dropped because the observer fell behind. The event, wait and hold metrics omit them.", counter, float64(s.EventsMissed)},
 	}

@@ -19,10 +19,9 @@ var (
 // NamespaceOf returns the prefix that clientv3's namespace package adds to an etcd client's keys,
 // or "" if the client has no namespace.
 //
-// A [Source] has raw gRPC connections, which bypass any wrappers
-// around its KV, so the caller must add the prefix itself. The ordering package's wrapper can be
-// bypassed safely, because reads go to a quorum. Any other wrapper can't be emulated, and makes
-// NamespaceOf return an error.
+// A [Source] has raw gRPC connections, which bypass any wrappers around the client's KV, so the
+// caller must add the prefix itself. The ordering package's wrapper can be bypassed safely, because
+// reads go to a quorum. Any other wrapper can't be emulated, and is reported as an error.
 func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 	for v := reflect.ValueOf(cli.KV); ; {
 		switch {

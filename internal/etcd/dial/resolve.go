@@ -122,7 +122,7 @@ func (r *resolver) run(name string, h *host) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if dns, ok := errors.AsType[*net.DNSError](err); err == nil || ok && dns.IsNotFound {
-		h.addresses = addresses
+		h.addresses = slices.Sorted(slices.Values(addresses)) // DNS may shuffle them
 	}
 	if err != nil {
 		h.running.err = fmt.Errorf("DNS error: %w", err)

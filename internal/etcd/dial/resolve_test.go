@@ -82,3 +82,21 @@ func TestResolve_NeedsNoLookupForAnAddress(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"[::1]:1"}, addresses)
 }
+
+// Successive dials start with different addresses, in whatever order DNS lists them.
+func TestResolve_RotatesShuffledAddresses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, hosts := newResolver(), []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}
+		r.lookup = func(context.Context, string) ([]string, error) {
+			hosts = []string{hosts[2], hosts[0], hosts[1]}
+			return hosts, nil
+		}
+		var first []string
+		for range 3 {
+			addresses, err := r.resolve(t.Context(), "etcd", "1")
+			require.NoError(t, err)
+			first = append(first, addresses[0])
+		}
+		require.ElementsMatch(t, []string{"10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"}, first)
+	})
+}

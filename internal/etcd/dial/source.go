@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/etcd/member"
 )
 
@@ -34,8 +35,8 @@ type Source struct {
 	// Credentials returns the user name and password. It is nil if the client doesn't log in.
 	Credentials func() (user, password string)
 
-	// AuthToken is the one that the program's etcd client had at the start, or "". Using it saves a
-	// login, and keeps it from expiring.
+	// AuthToken is one that an etcd client has already obtained, or "". Using it saves a login, and
+	// keeps it from expiring.
 	AuthToken string
 
 	ctx       context.Context
@@ -70,9 +71,13 @@ func FromConfig(ctx context.Context, config clientv3.Config) (*Source, error) {
 	if config.RejectOldCluster { // only clientv3 knows which versions it rejects
 		config.Context = ctx
 		etcd, err := clientv3.New(config)
+		if err == context.DeadlineExceeded {
+			err = failure.ErrNoAnswer
+		}
 		if err != nil {
 			return nil, err
 		}
+		s.AuthToken = authTokenOf(etcd)
 		etcd.Close()
 	}
 	config.DialOptions, s.Blocks = withoutBlock(config.DialOptions)

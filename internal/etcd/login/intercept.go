@@ -39,7 +39,7 @@ func Retry(ctx context.Context, method string, req, reply any, cc *grpc.ClientCo
 	defer tasks.Wait()
 	life, cancel := context.WithCancel(mark(ctx))
 	defer cancel()
-	members, err := member.NewSet(member.Config{
+	members := member.NewSet(member.Config{
 		Life: life, Tasks: &tasks, Log: slog.New(slog.DiscardHandler),
 		Endpoints: func() []string { return []string{""} },
 		Dial: func(_ string, spare bool) (member.Connection, error) {
@@ -54,7 +54,7 @@ func Retry(ctx context.Context, method string, req, reply any, cc *grpc.ClientCo
 		},
 		Term: func() uint64 { return 0 },
 	})
-	if err != nil {
+	if err := members.Start(); err != nil {
 		return err
 	}
 	defer members.Drain(life)

@@ -34,7 +34,7 @@ type fixture struct {
 func newFixture(t *testing.T) *fixture {
 	f, tasks := &fixture{}, new(syncutil.Group)
 	t.Cleanup(tasks.Wait)
-	members, err := member.NewSet(member.Config{
+	members := member.NewSet(member.Config{
 		Life: t.Context(), Tasks: tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
 		Endpoints: func() []string { return []string{"a"} },
 		Dial:      func(string, bool) (member.Connection, error) { return member.Connection{Auth: f}, nil },
@@ -45,7 +45,7 @@ func newFixture(t *testing.T) *fixture {
 			return member.Reply{Member: 1, Term: 1}, ctx.Err()
 		},
 	})
-	require.NoError(t, err)
+	require.NoError(t, members.Start())
 	f.Session = NewSession(Config{
 		Life: t.Context(), Tasks: tasks, Members: members, TTL: 10 * time.Second, Timeout: 5 * time.Second,
 		Credentials: func() (string, string) { return "user", "password" }, OnRejected: func() bool { return true },

@@ -66,14 +66,13 @@ type Set struct {
 	redialed    time.Time // when [Set.Redial] last took effect
 }
 
-// NewSet returns a Set, which starts to connect to each endpoint.
-func NewSet(config Config) (*Set, error) {
-	s := &Set{config: config, changed: make(chan struct{})}
-	if err := s.sync(); err != nil {
-		return nil, err
-	}
-	config.Tasks.Go(s.patrol)
-	return s, nil
+// NewSet returns a Set that has no routes until [Set.Start] is called.
+func NewSet(config Config) *Set { return &Set{config: config, changed: make(chan struct{})} }
+
+// Start starts to connect to each endpoint. If it fails, the Set must not be used.
+func (s *Set) Start() error {
+	s.config.Tasks.Go(s.patrol)
+	return s.sync()
 }
 
 // Tried lists the routes on which a message has had no success, most recent last.
@@ -113,16 +112,11 @@ func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}
 	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	nearest := probeTimeout
-	for _, on := range s.routes {
-		if on.rank() == healthy && on.distance > 0 {
-			nearest = min(nearest, on.distance)
-		}
-	}
+	fastest := s.fastest()
 	var lowest candidate
 	for _, on := range s.routes {
 		c := candidate{on.rank(), 1 + slices.Index(tried, on), on.cost(now)}
-		switch request, probe := on.reminder(nearest, now); {
+		switch request, probe := on.reminder(fastest, now); {
 		case kind.IsLogin():
 			c.cost, on.used = rand.N(time.Second), now
 		case s.config.LogsIn && request:
@@ -165,7 +159,7 @@ func (s *Set) Penalize(on *Route) {
 func (s *Set) Superseded(on *Route) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return on.superseded(s.bestRank(), time.Now())
+	return on.superseded(s.bestRank(), s.fastest(), time.Now())
 }
 
 // bestRank requires mu.
@@ -175,6 +169,17 @@ func (s *Set) bestRank() rank {
 		best = min(best, on.rank())
 	}
 	return best
+}
+
+// fastest returns the lowest latency of any healthy route. It requires mu.
+func (s *Set) fastest() time.Duration {
+	fastest := probeTimeout
+	for _, on := range s.routes {
+		if on.rank() == healthy && on.latency > 0 {
+			fastest = min(fastest, on.latency)
+		}
+	}
+	return fastest
 }
 
 // notify wakes everything that waits for a route or for evidence. It requires mu.

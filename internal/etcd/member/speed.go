@@ -63,13 +63,13 @@ func (s speed) cost(now time.Time) time.Duration {
 }
 
 // reminder returns what the member needs now, so that it doesn't forget the auth token: the next
-// request, a probe, or neither. nearest is the shortest distance of any healthy route.
-func (h *health) reminder(nearest time.Duration, now time.Time) (request, probe bool) {
+// request, a probe, or neither. fastest is the lowest latency of any healthy route.
+func (h *health) reminder(fastest time.Duration, now time.Time) (request, probe bool) {
 	unused := now.Sub(later(h.used, h.answer.sent))
 	switch {
 	case h.rank() != healthy, h.distance == 0:
 		return false, false
-	case h.distance <= nearest+minOverdue:
+	case h.distance <= fastest+minOverdue:
 		return unused >= remindNear, false
 	}
 	return false, h.pending == 0 && unused >= remindFar && unused < authTokenTTL

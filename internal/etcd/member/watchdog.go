@@ -81,6 +81,7 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 // awaitEvidence blocks until there is a reason to resend the message or ctx is done.
 func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	s, m := w.set, w.message
+	s.sync() // the endpoint may have been removed; patrol tries again after an error
 	for askAt := time.Now(); ctx.Err() == nil; {
 		v, changed := w.evidence()
 		resendAt, backstop := v.resendAt(m)

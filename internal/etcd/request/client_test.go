@@ -409,3 +409,23 @@ func TestNewFromConfig_AutoSyncInterval(t *testing.T) {
 		require.EqualValues(t, 1, w.logins.Load())
 	})
 }
+
+// The version check adds no login to clientv3's own, and its timeout is like any other.
+func TestNewFromConfig_RejectOldCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, all...)
+		config := w.config(all...)
+		config.RejectOldCluster, config.DialTimeout = true, timeout
+		w.enableAuth()
+		etcd, err := clientv3.New(config)
+		require.NoError(t, err)
+		etcd.Close()
+		logins := w.logins.Swap(0)
+		require.NoError(t, work(w.fromConfig(t.Context(), config)))
+		require.Equal(t, logins, w.logins.Load())
+
+		config.Username, config.Endpoints = "", []string{"unreachable"}
+		_, err = locker.NewFromConfig(t.Context(), config, ttl)
+		require.ErrorIs(t, err, locker.ErrNoAnswer)
+	})
+}

@@ -30,7 +30,7 @@ func within(d time.Duration) Limit {
 func newSender(t *testing.T) *Sender {
 	var tasks syncutil.Group
 	t.Cleanup(tasks.Wait)
-	members, err := member.NewSet(member.Config{
+	members := member.NewSet(member.Config{
 		Life: t.Context(), Tasks: &tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
 		Endpoints: func() []string { return []string{"a"} },
 		Dial:      func(string, bool) (member.Connection, error) { return member.Connection{}, nil },
@@ -38,7 +38,7 @@ func newSender(t *testing.T) *Sender {
 			return member.Reply{Member: 1, Term: 1}, nil
 		},
 	})
-	require.NoError(t, err)
+	require.NoError(t, members.Start())
 	return &Sender{Members: members}
 }
 

@@ -34,11 +34,11 @@ func (unreachable) Watch(context.Context, ...grpc.CallOption) (pb.Watch_WatchCli
 func newChecker(t *testing.T) *testChecker {
 	tasks := new(syncutil.Group)
 	t.Cleanup(tasks.Wait)
-	members, err := member.NewSet(member.Config{
+	members := member.NewSet(member.Config{
 		Life: t.Context(), Tasks: tasks, Endpoints: func() []string { return []string{"a"} },
 		Dial: func(string, bool) (member.Connection, error) { return member.Connection{Watch: unreachable{}}, nil },
 	})
-	require.NoError(t, err)
+	require.NoError(t, members.Start())
 	c := &testChecker{}
 	c.Checker = NewChecker(Config{
 		Life: t.Context(), Tasks: tasks, Members: members, TTL: ttl,

@@ -111,7 +111,7 @@ func (c *Settings) Flags() *flag.FlagSet {
 	f.StringVar(&c.password, "password", c.password, "`password` for -user; if set, the user name may contain a colon")
 	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "disable TLS unless -cacert, -cert or an https endpoint is given (default true)")
 	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "skip verification of server certificates")
-	f.Var(&c.DialTimeout, "dial-timeout", "`time` to log in, if longer than -command-timeout")
+	f.Var(&c.DialTimeout, "dial-timeout", "`time` to log in, if more is needed")
 	f.Var(&c.Timeout, "command-timeout", "maximum `time` for each etcd request; 0 uses the default")
 	f.VisitAll(func(f *flag.Flag) { cli.OnSet(f, func(string) { c.given[f.Name] = true }) })
 	return f
