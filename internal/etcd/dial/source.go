@@ -26,6 +26,8 @@ import (
 // A Source knows a client's endpoints and credentials, and how to connect to a single endpoint. It
 // is safe for concurrent use.
 type Source struct {
+	Ctx context.Context // of the etcd client or the configuration
+
 	// These describe what clientv3.New would have done with a configuration. They are zero if the
 	// program has created the etcd client itself.
 	DialTimeout      time.Duration // limits the first login
@@ -39,7 +41,6 @@ type Source struct {
 	// keeps it from expiring.
 	AuthToken string
 
-	ctx       context.Context
 	first     string // the first endpoint at the start, by which clientv3 decides whether to use TLS
 	endpoints atomic.Pointer[[]string]
 
@@ -57,7 +58,7 @@ func FromConfig(ctx context.Context, config clientv3.Config) (*Source, error) {
 		return nil, clientv3.ErrNoAvailableEndpoints
 	}
 	s := &Source{DialTimeout: config.DialTimeout, AutoSyncInterval: config.AutoSyncInterval, first: config.Endpoints[0]}
-	s.ctx = cmp.Or(config.Context, context.Background())
+	s.Ctx = cmp.Or(config.Context, context.Background())
 	s.SetEndpoints(config.Endpoints)
 	if user, password := config.Username, config.Password; user != "" && password != "" {
 		s.Credentials = func() (string, string) { return user, password }
@@ -90,7 +91,7 @@ func FromConfig(ctx context.Context, config clientv3.Config) (*Source, error) {
 func FromClient(etcd *clientv3.Client) *Source { return fromClient(etcd, configOf(etcd)) }
 
 func fromClient(etcd *clientv3.Client, config *clientv3.Config) *Source {
-	s := &Source{ctx: etcd.Ctx(), etcd: etcd}
+	s := &Source{Ctx: etcd.Ctx(), etcd: etcd}
 	if endpoints := etcd.Endpoints(); len(endpoints) > 0 {
 		s.first = endpoints[0]
 	}
@@ -119,13 +120,6 @@ func fromClient(etcd *clientv3.Client, config *clientv3.Config) *Source {
 		}
 		return connectionOf(cc, cc.Close), nil
 	}
-	return s
-}
-
-// Over returns a Source that has just the given connection.
-func Over(connection member.Connection) *Source {
-	s := &Source{ctx: context.Background(), borrowed: &connection}
-	s.SetEndpoints(nil)
 	return s
 }
 
@@ -288,9 +282,6 @@ func (s *Source) HasCredentials() bool {
 	return s.Credentials != nil || s.etcd != nil && s.etcd.Username != "" ||
 		slices.ContainsFunc(s.Endpoints(), func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") })
 }
-
-// Ctx returns the context of the etcd client or the configuration.
-func (s *Source) Ctx() context.Context { return s.ctx }
 
 // Closed reports whether the program has closed its etcd client.
 func (s *Source) Closed() bool {

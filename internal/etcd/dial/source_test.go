@@ -68,7 +68,7 @@ func newConn(t *testing.T, source *dial.Source, log slog.Handler) *request.Conn 
 func grant(t *testing.T, conn *request.Conn) *grpc.ClientConn {
 	limit := retry.Limit{Ctx: t.Context(), Deadline: time.Now().Add(5 * time.Second)}
 	r := request.Do(limit, conn, func(ctx context.Context, m request.Member) (*grpc.ClientConn, error) {
-		_, err := m.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 10})
+		_, err := request.Call(ctx, m, m.Route.Lease.LeaseGrant, &pb.LeaseGrantRequest{TTL: 10})
 		return m.Route.GRPC, err
 	})
 	require.NoError(t, r.Err)

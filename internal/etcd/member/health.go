@@ -86,10 +86,9 @@ func (h *health) lateBy(now time.Time) time.Duration {
 	return now.Sub(later(h.overtaken.Add(h.tolerance), h.asked.Add(h.reach())))
 }
 
-// superseded reports whether a stream should leave the route, because it is bad or far away. The
-// arguments are the best rank of any route, and the lowest latency of a healthy one.
-func (h *health) superseded(best rank, fastest time.Duration, now time.Time) bool {
-	return best == healthy && (h.retired || h.strikes > 0 || h.lateBy(now) >= 0 || h.distance > 2*fastest+minOverdue)
+// superseded reports whether a stream should leave the route, given the best rank of any route.
+func (h *health) superseded(best rank, now time.Time) bool {
+	return best == healthy && (h.retired || h.strikes > 0 || h.lateBy(now) >= 0)
 }
 
 // bad reports whether the member's trouble is more than one slightly late response.

@@ -180,7 +180,8 @@ func (s *Set) Redial() {
 	}
 	s.sync() // patrol tries again after an error
 	for _, on := range s.Routes() {
-		if on.GRPC != nil {
+		// The reset races with gRPC's setup of a new connection, and can then crash the process.
+		if on.GRPC != nil && on.GRPC.GetState() == connectivity.TransientFailure {
 			on.GRPC.ResetConnectBackoff()
 		}
 	}

@@ -195,7 +195,7 @@ func TestReadmission(t *testing.T) {
 			}
 			on := s.routes[0]
 			assert.Equal(t, row.avoided, on.rank() != healthy, "avoided")
-			assert.Equal(t, row.avoided, on.superseded(s.bestRank(), s.fastest(), at(now)), "streams move")
+			assert.Equal(t, row.avoided, on.superseded(s.bestRank(), at(now)), "streams move")
 			assert.Equal(t, row.avoided, on.recheckDue(at(now-minRecheck), at(now)), "probed again")
 			assert.Equal(t, row.bad, on.bad(at(now)), "logged")
 		})
@@ -247,11 +247,11 @@ func TestCost_ForgetsASlowSpell(t *testing.T) {
 }
 
 // A stream returns from a distant member once a near one is healthy, and as quick as it used to be.
-func TestSuperseded_Distance(t *testing.T) {
+func TestDistant(t *testing.T) {
 	s := newScene(3, Watch, time.Second)
 	near, zone, region := s.routes[0], s.routes[1], s.routes[2]
 	zone.speed, region.speed = speed{}.afterResponse(20*ms), speed{}.afterResponse(70*ms)
-	leaves := func(on *Route) bool { return on.superseded(s.bestRank(), s.fastest(), start) }
+	leaves := func(on *Route) bool { return on.distant(s.fastest()) }
 	require.True(t, leaves(region))
 	require.False(t, leaves(zone))
 	zone.strikes, near.latency = 1, 30*ms

@@ -155,11 +155,11 @@ func (s *Set) Penalize(on *Route) {
 	}
 }
 
-// Superseded reports whether a stream should leave its route, because there is a better one.
-func (s *Set) Superseded(on *Route) bool {
+// Superseded reports whether streams should leave a route, and whether a much nearer one is healthy.
+func (s *Set) Superseded(on *Route) (bad, distant bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return on.superseded(s.bestRank(), s.fastest(), time.Now())
+	return on.superseded(s.bestRank(), time.Now()), on.distant(s.fastest())
 }
 
 // bestRank requires mu.

@@ -50,6 +50,9 @@ func (s speed) afterProbe(took time.Duration) speed {
 // reach returns how long a message may simply be on its way to the member and back.
 func (s speed) reach() time.Duration { return cmp.Or(2*s.distance, unknownLatency) }
 
+// distant reports whether the route is much slower than the given latency, even at its best.
+func (s speed) distant(than time.Duration) bool { return s.distance > 2*than+minOverdue }
+
 // cost orders routes of equal rank, lowest first. It falls while a route isn't used, so that the
 // client measures that route again:
 //

@@ -9,9 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
-	"github.com/PumpkinSeed/locker/internal/etcd/member"
 )
 
 // manualEtcd is a fake etcd that blocks each request until the test supplies the response's
@@ -46,7 +44,7 @@ type manualConn struct {
 
 func newManualConn(t *testing.T) *manualConn {
 	etcd := manualEtcd{requests: make(chan chan int64)}
-	conn := connect(t, dial.Over(member.Connection{KV: etcd, Lease: etcd}), ttl)
+	conn := connectTo(t, etcd, etcd)
 	return &manualConn{conn, t, etcd, conn.pick(t)}
 }
 
@@ -75,7 +73,7 @@ func (c *manualConn) send(request func()) (respond func(revision int64)) {
 // grant requests a lease, which goes through Raft.
 func (c *manualConn) grant() {
 	sent := c.Now()
-	resp, _ := c.member.LeaseGrant(c.t.Context(), &pb.LeaseGrantRequest{})
+	resp, _ := Call(c.t.Context(), c.member, c.member.Route.Lease.LeaseGrant, &pb.LeaseGrantRequest{})
 	c.ObserveQuorum(sent, resp.Header)
 }
 

@@ -219,7 +219,7 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 		before := network.Logins()
 		cluster.ExpireTokens()
 		r := Do(within(time.Minute), conn.Conn, func(ctx context.Context, m Member) (*pb.AuthUserListResponse, error) {
-			return m.UserList(ctx)
+			return Call(ctx, m, m.Route.Auth.UserList, &pb.AuthUserListRequest{})
 		})
 		require.NoError(t, r.Err)
 		require.Equal(t, []string{"root"}, r.Value.Users)

@@ -36,8 +36,9 @@ func (c *Conn) Member(ctx context.Context, tried member.Tried) (Member, error) {
 // noRecvLimit lifts gRPC's 4 MiB limit on responses, as clientv3 does for its own calls.
 var noRecvLimit = grpc.MaxCallRecvMsgSize(math.MaxInt32)
 
-// call sends a unary request.
-func call[Request, Response any](ctx context.Context, m Member, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
+// Call sends a unary request with one of the methods of the member's Route. For a transaction, use
+// [Member.Txn] instead.
+func Call[Request, Response any](ctx context.Context, m Member, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
 	r Request, opts ...grpc.CallOption) (resp Response, err error) {
 	token, err := m.conn.session.Await(ctx)
 	if err != nil {
@@ -45,26 +46,6 @@ func call[Request, Response any](ctx context.Context, m Member, send func(contex
 	}
 	resp, err = send(ctx, r, token.Attach(append(opts, noRecvLimit)...)...)
 	return resp, m.conn.session.Check(token, m.Route, err)
-}
-
-// LeaseGrant grants a lease.
-func (m Member) LeaseGrant(ctx context.Context, r *pb.LeaseGrantRequest) (*pb.LeaseGrantResponse, error) {
-	return call(ctx, m, m.Route.Lease.LeaseGrant, r)
-}
-
-// LeaseRevoke revokes a lease.
-func (m Member) LeaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
-	return call(ctx, m, m.Route.Lease.LeaseRevoke, r)
-}
-
-// LeaseTimeToLive describes a lease.
-func (m Member) LeaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
-	return call(ctx, m, m.Route.Lease.LeaseTimeToLive, r)
-}
-
-// UserList lists etcd's users.
-func (m Member) UserList(ctx context.Context) (*pb.AuthUserListResponse, error) {
-	return call(ctx, m, m.Route.Auth.UserList, &pb.AuthUserListRequest{})
 }
 
 var errStaleRead = errors.New("etcd member returned stale data")
@@ -98,7 +79,7 @@ func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, err
 		}
 	}
 	sent := c.Now()
-	resp, err := call(ctx, m, m.Route.KV.Txn, t, attempted)
+	resp, err := Call(ctx, m, m.Route.KV.Txn, t, attempted)
 	if err = cmp.Or(unknown, err); err != nil {
 		return nil, err
 	}
