@@ -104,7 +104,8 @@ func mutexCaller(config clientv3.Config) caller {
 	}, cli.Close}
 }
 
-// withoutKeepalives is like mutexCaller, but turns gRPC keepalives off, as clientv3 does by default.
+// withoutKeepalives is like mutexCaller, but turns gRPC keepalives off, which is clientv3's
+// default.
 func withoutKeepalives(config clientv3.Config) caller {
 	config.DialKeepAliveTime = 0
 	return mutexCaller(config)

@@ -29,7 +29,7 @@ const (
 	RoundRobinLogin
 
 	// A Lookup is a request that a follower forwards to the etcd leader outside Raft. It is cheap,
-	// and a probe doesn't take its path, so it is also resent soon after any probe has overtaken it.
+	// and a probe doesn't take its path, so it is also resent soon after any probe overtakes it.
 	Lookup
 
 	// A Keepalive is like a lookup, but a lease depends on it. Its sender should resend it whenever
@@ -126,8 +126,8 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	return later(lost, m.Sent.Add(wait)), true
 }
 
-// resendBlindlyAt returns when to resend a message that may have taken another path than the probes.
-// That is the given time after it is overdue, or later if probes or requests are slow.
+// resendBlindlyAt returns when to resend a message that may have taken another path than the
+// probes. That is the given time after it is overdue, or later if probes or requests are slow.
 func (v *evidence) resendBlindlyAt(m Message, after time.Duration) time.Time {
 	wait := overdue(m, v.own.distance, v.delay) + min(after, m.Limit/4)
 	return m.Sent.Add(max(wait, 4*v.own.answer.took(), v.delay))

@@ -155,7 +155,8 @@ func (s *Set) Penalize(on *Route) {
 	}
 }
 
-// Superseded reports whether streams should leave a route, and whether a much nearer one is healthy.
+// Superseded reports whether streams should leave a route, and whether a much nearer one is
+// healthy.
 func (s *Set) Superseded(on *Route) (bad, distant bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
