@@ -22,25 +22,18 @@ import (
 type trouble struct {
 	name  string
 	hangs bool // a member never responds, so gRPC keepalives make a difference
-	begin func(*etcdtest.Cluster) (stop func())
+	begin func(c *etcdtest.Cluster, leader int) (stop func())
 }
 
 var troubles = []trouble{
-	{"healthy", false, func(*etcdtest.Cluster) func() { return func() {} }},
-	{"members run 18% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.18, 0, 1, 2) }},
-	{"members run 15% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.15, 0, 1, 2) }},
-	{"members run 12% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.12, 0, 1, 2) }},
-	{"the leader runs 15% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.15, afterLeader(c, 0)) }},
-	{"one follower runs 2% of the time", false, func(c *etcdtest.Cluster) func() { return throttle(c, 0.02, afterLeader(c, 1)) }},
-	{"one follower frozen", true, func(c *etcdtest.Cluster) func() { return freeze(c, afterLeader(c, 1)) }},
-	{"the leader frozen", true, func(c *etcdtest.Cluster) func() { return freeze(c, afterLeader(c, 0)) }},
-}
-
-// afterLeader returns the member that comes n after the etcd leader.
-func afterLeader(c *etcdtest.Cluster, n int) int {
-	leader, err := c.Leader()
-	check(err)
-	return (leader + n) % len(c.Endpoints())
+	{"healthy", false, func(*etcdtest.Cluster, int) func() { return func() {} }},
+	{"members run 18% of the time", false, func(c *etcdtest.Cluster, _ int) func() { return throttle(c, 0.18, 0, 1, 2) }},
+	{"members run 15% of the time", false, func(c *etcdtest.Cluster, _ int) func() { return throttle(c, 0.15, 0, 1, 2) }},
+	{"members run 12% of the time", false, func(c *etcdtest.Cluster, _ int) func() { return throttle(c, 0.12, 0, 1, 2) }},
+	{"the leader runs 15% of the time", false, func(c *etcdtest.Cluster, leader int) func() { return throttle(c, 0.15, leader) }},
+	{"one follower runs 2% of the time", false, func(c *etcdtest.Cluster, leader int) func() { return throttle(c, 0.02, (leader+1)%3) }},
+	{"one follower frozen", true, func(c *etcdtest.Cluster, leader int) func() { return freeze(c, (leader+1)%3) }},
+	{"the leader frozen", true, func(c *etcdtest.Cluster, leader int) func() { return freeze(c, leader) }},
 }
 
 func freeze(c *etcdtest.Cluster, member int) (stop func()) {
@@ -144,12 +137,17 @@ func endure(t trouble, connect func(clientv3.Config) caller, clients int, length
 	check(errors.Join(err, os.Setenv("GOMAXPROCS", threads)))
 	defer func() { check(cluster.Close()) }()
 	config, callers := configOf(cluster), make([]caller, clients)
+	leader, err := cluster.Leader() // not possible once authentication is enabled
+	check(err)
+	if *login {
+		config = enableAuth(config)
+	}
 	syncutil.For(clients, 8, func(i int) { callers[i] = connect(config) })
 	// An error only means that a lease is left behind, in a cluster that is about to be deleted.
 	defer syncutil.ForEach(callers, clients, func(c caller) { c.close() })
 
 	proposals, rpcs := load(cluster)
-	stop, start := t.begin(cluster), time.Now()
+	stop, start := t.begin(cluster, leader), time.Now()
 	var mu sync.Mutex // guards the variables below
 	var took []float64
 	var lastFailure time.Duration // when the last failed call returned
@@ -174,6 +172,21 @@ func endure(t trouble, connect func(clientv3.Config) caller, clients int, length
 		fmt.Sprintf("%.0f", quantile(took, 0.5)), fmt.Sprintf("%.0f", quantile(took, 0.99)), fmt.Sprintf("%.0f", took[len(took)-1]),
 		fmt.Sprintf("%.2f", (proposalsAfter-proposals)/calls), fmt.Sprintf("%.2f", (rpcsAfter-rpcs)/calls),
 	}
+}
+
+// enableAuth enables authentication, and returns config with the root user's credentials.
+func enableAuth(config clientv3.Config) clientv3.Config {
+	cli, err := clientv3.New(config)
+	check(err)
+	defer cli.Close()
+	config.Username, config.Password = "root", etcdtest.PasswordOf("root")
+	_, err = cli.UserAdd(ctx, config.Username, config.Password)
+	check(err)
+	_, err = cli.UserGrantRole(ctx, config.Username, "root")
+	check(err)
+	_, err = cli.AuthEnable(ctx)
+	check(err)
+	return config
 }
 
 // load returns how many proposals the cluster has committed, and how many RPCs it has received.

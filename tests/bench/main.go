@@ -32,6 +32,7 @@ var (
 	only    = flag.String("only", "", "print one table: pairs, contended, handover, readers, shares, listing, heap, held, waits, clients, followed, replicas, command or degraded")
 	rows    = flag.String("rows", "", "in the tables pairs, contended and degraded, print only the cases that match this `regexp`")
 	server  = flag.String("etcd", "", "in the table degraded, run this etcd `binary` instead of the built-in one")
+	login   = flag.Bool("login", false, "in the table degraded, enable authentication")
 	profile = flag.String("cpuprofile", "", "write a CPU profile of the clients to this `file`")
 )
 
