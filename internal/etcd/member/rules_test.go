@@ -127,6 +127,11 @@ func TestRules(t *testing.T) {
 		{"no quorum, or packets dropped", 3, Request, timeout, func(s *scene) { s.round(25 * ms) }, never, false},
 		{"election", 3, Request, timeout, election(25*ms, 2), 25 * ms, false},
 		{"election after three resends", 3, Request, timeout, func(s *scene) { s.message.Resends = 3; election(25*ms, 2)(s) }, 200 * ms, false},
+		{"election that only the first response reveals", 3, Request, timeout, func(s *scene) {
+			s.round(25 * ms)
+			s.record(s.routes[1], answer{sent: at(25 * ms), elected: at(30 * ms), arrived: at(40 * ms)}, s.delay)
+			s.respond(0, 25*ms, 41*ms, Reply{})
+		}, 25 * ms, false},
 		{"election, probes denied", 3, Request, timeout, election(25*ms, 0), 25 * ms, false},
 		{"long silence without an election", 3, Request, timeout, election(25*ms, 1), 5900 * ms, false},
 		{"member frozen behind a proxy", 1, Request, timeout, behindProxy(25*ms, 1, 1), 126 * ms, false},
@@ -200,6 +205,26 @@ func TestReadmission(t *testing.T) {
 			assert.Equal(t, row.bad, on.bad(at(now)), "logged")
 		})
 	}
+}
+
+// A stream stays on a slow member while no other is healthy, because a new stream would do no
+// better.
+func TestSuperseded_NeedsAHealthyRoute(t *testing.T) {
+	s := newScene(2, Watch, time.Second)
+	s.probe(0, ms, 1)
+	s.respond(0, 0, 2*time.Second, Reply{})
+	leaves := func() bool { return s.routes[0].superseded(s.bestRank(), at(2*time.Second)) }
+	require.True(t, leaves())
+	s.routes[1].state = connectivity.TransientFailure
+	require.False(t, leaves())
+}
+
+// The time between probes of a hung member grows, but only up to maxRecheck.
+func TestRecheckDue_AfterALongHang(t *testing.T) {
+	s := newScene(2, Request, time.Second)
+	s.probe(0, ms, 1)
+	require.False(t, s.routes[0].recheckDue(at(time.Hour), at(time.Hour+maxRecheck-1)))
+	require.True(t, s.routes[0].recheckDue(at(time.Hour), at(time.Hour+maxRecheck)))
 }
 
 func TestOverdue(t *testing.T) {

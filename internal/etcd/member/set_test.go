@@ -1,0 +1,108 @@
+package member
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
+
+// A fixture is a running Set whose routes are always connected.
+type fixture struct {
+	*Set
+	endpoints atomic.Pointer[[]string]
+}
+
+// newFixture returns a Set whose probes take the time that the latency function returns.
+func newFixture(t *testing.T, latency func(*Route) time.Duration, endpoints ...string) *fixture {
+	f, tasks := &fixture{}, new(syncutil.Group)
+	t.Cleanup(tasks.Wait)
+	f.endpoints.Store(&endpoints)
+	f.Set = NewSet(Config{
+		Life: t.Context(), Tasks: tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
+		Endpoints: func() []string { return *f.endpoints.Load() },
+		Dial:      func(string, bool) (Connection, error) { return Connection{}, nil },
+		Probe: func(ctx context.Context, on *Route) (Reply, error) {
+			syncutil.Sleep(ctx, latency(on))
+			return Reply{Member: 1, Term: 1}, ctx.Err()
+		},
+	})
+	require.NoError(t, f.Start())
+	return f
+}
+
+// An endpoint is replaced while its probe is in flight. It may no longer belong to the cluster, so
+// its quick response is no reason to avoid the new member.
+func TestProbe_IgnoresARemovedEndpoint(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		latencies := map[string]time.Duration{"old": 10 * ms, "new": 500 * ms}
+		f := newFixture(t, func(on *Route) time.Duration { return latencies[on.endpoint] }, "old")
+		f.ask(time.Minute)
+		f.endpoints.Store(&[]string{"new"})
+		require.NoError(t, f.sync())
+		f.ask(time.Minute)
+		time.Sleep(250 * ms)
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		require.Equal(t, healthy, f.bestRank())
+	})
+}
+
+// Several overdue messages notice a new endpoint at the same time. Only one of their connections
+// stays open.
+func TestSync_ClosesDuplicateConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, nil, "old")
+		var open atomic.Int64
+		f.config.Dial = func(string, bool) (Connection, error) {
+			time.Sleep(ms) // lets every caller find that the route is missing
+			down := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.New("down") })
+			cc, err := grpc.NewClient("passthrough:///new", down, grpc.WithTransportCredentials(insecure.NewCredentials()))
+			open.Add(1)
+			return Connection{GRPC: cc, Close: func() error { open.Add(-1); return cc.Close() }}, err
+		}
+		f.endpoints.Store(&[]string{"new"})
+		var all sync.WaitGroup
+		for range 3 {
+			all.Go(func() { assert.NoError(t, f.sync()) })
+		}
+		all.Wait()
+		synctest.Wait()
+		require.Len(t, f.Routes(), 1)
+		require.EqualValues(t, 1, open.Load())
+	})
+}
+
+// A spare connection's first probe is slow, for example because it waits for an election. The
+// member is still as near as before, so the client notices its next failure just as quickly.
+func TestSpare_KeepsTheSpeedOfItsMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var dead *Route
+		f := newFixture(t, func(on *Route) time.Duration {
+			if on == dead {
+				return time.Hour
+			}
+			return 300 * ms
+		}, "a")
+		dead = f.Routes()[0]
+		f.Responded()
+		f.Measure(dead, ms)
+		f.ask(time.Minute)
+		time.Sleep(2 * usualStall)
+		require.False(t, slices.Contains(f.Routes(), dead), "the connection should have been replaced")
+		require.Equal(t, minOverdue, f.Overdue(Message{Limit: time.Minute}))
+	})
+}
