@@ -142,6 +142,24 @@ func TestAwait_BacksOffIfThePasswordIsWrong(t *testing.T) {
 	})
 }
 
+// Only failures in a row make the backoff grow, however often the client has logged in before.
+func TestAwait_SuccessResetsTheBackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		for range 3 {
+			f.err = rpctypes.ErrGRPCAuthFailed
+			_, err := f.logIn(t.Context())
+			require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+			f.err = nil
+			time.Sleep(minBackoff)
+			_, err = f.logIn(t.Context())
+			require.NoError(t, err)
+			time.Sleep(maxGrace)
+			f.reject()
+		}
+	})
+}
+
 // A deadline that passes during a login is no sign of an outage, unless the login is overdue.
 func TestAwait_IsNotSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -240,4 +258,55 @@ func TestCheck_RejectedByTheIssuer(t *testing.T) {
 		}
 		require.Equal(t, []time.Duration{50, 100, 200, 400, 800, 1000, 1000, 1000}, kept)
 	})
+}
+
+// A member other than the issuer may be lagging, so it gets the whole grace period.
+func TestCheck_RejectedByAnotherMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.requireToken(t, "token 1")
+		time.Sleep(maxGrace - 1)
+		f.Check(f.Known(), new(member.Route), rpctypes.ErrGRPCInvalidAuthToken)
+		f.requireToken(t, "token 1")
+	})
+}
+
+// Once an auth token has lasted a while, the issuer's grace period is back at its minimum.
+func TestCheck_GracePeriodShrinksAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		for _, age := range []time.Duration{minGrace, 2 * minGrace, 2 * maxGrace, minGrace} {
+			token, err := f.Await(t.Context())
+			require.NoError(t, err)
+			time.Sleep(age)
+			f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken)
+			require.True(t, f.NeedsLogin(), "after %v", age)
+		}
+	})
+}
+
+// A stalledKV never responds to a transaction that is sent before the given time.
+type stalledKV struct {
+	pb.KVClient
+	until time.Time
+}
+
+func (kv stalledKV) Txn(ctx context.Context, _ *pb.TxnRequest, _ ...grpc.CallOption) (*pb.TxnResponse, error) {
+	if time.Now().Before(kv.until) {
+		<-ctx.Done()
+	}
+	return &pb.TxnResponse{}, ctx.Err()
+}
+
+// If an outage ends in the middle of the check, the request without the auth token is the first to
+// get a response. That doesn't make the auth token dead.
+func TestIsDead_OutageEndsDuringTheCheck(t *testing.T) {
+	for stall, dead := range map[time.Duration]bool{checkTimeout: false, time.Hour: true} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t)
+			f.requireToken(t, "token 1")
+			f.config.Members.Routes()[0].KV = stalledKV{until: time.Now().Add(stall)}
+			require.Equal(t, dead, f.isDead(f.Known()), "transactions hang for %v", stall)
+		})
+	}
 }

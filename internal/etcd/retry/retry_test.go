@@ -27,15 +27,18 @@ func within(d time.Duration) Limit {
 }
 
 // newSender returns a Sender for one member, which responds to every probe immediately.
-func newSender(t *testing.T) *Sender {
+func newSender(t *testing.T) *Sender { return newSenderWithTerm(t, func() uint64 { return 1 }) }
+
+// newSenderWithTerm is like newSender, for a cluster whose Raft term can change.
+func newSenderWithTerm(t *testing.T, term func() uint64) *Sender {
 	var tasks syncutil.Group
 	t.Cleanup(tasks.Wait)
 	members := member.NewSet(member.Config{
-		Life: t.Context(), Tasks: &tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
+		Life: t.Context(), Tasks: &tasks, Log: slog.New(slog.DiscardHandler), Term: term,
 		Endpoints: func() []string { return []string{"a"} },
 		Dial:      func(string, bool) (member.Connection, error) { return member.Connection{}, nil },
 		Probe: func(context.Context, *member.Route) (member.Reply, error) {
-			return member.Reply{Member: 1, Term: 1}, nil
+			return member.Reply{Member: 1, Term: term()}, nil
 		},
 	})
 	require.NoError(t, members.Start())
@@ -128,6 +131,23 @@ func TestDo_RetriesAndResends(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The backstop applies once per request, even if an election causes another resend after it.
+func TestDo_OneBackstopDespiteAnElection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var attempts, elections atomic.Uint64
+		sender := newSenderWithTerm(t, func() uint64 { return 1 + elections.Load() })
+		sender.Members.Responded()
+		r := Do(within(4*time.Second), sender, func(ctx context.Context, on *member.Route) (int, error) {
+			if attempts.Add(1) == 2 {
+				elections.Add(1)
+			}
+			return never(ctx, on)
+		})
+		require.ErrorIs(t, r.Err, failure.ErrNoAnswer)
+		require.EqualValues(t, 3, attempts.Load())
+	})
 }
 
 func TestDo_ReturnsWhenContextIsCanceled(t *testing.T) {
@@ -294,5 +314,19 @@ func TestDo_NothingIsPendingBeforeTheFirstAttempt(t *testing.T) {
 		sender := newSender(t)
 		sender.Prepare = func(ctx context.Context) error { _, err := never(ctx, nil); return err }
 		require.Equal(t, Result[int]{Err: failure.ErrNoAnswer}, Do(within(time.Second), sender, never))
+	})
+}
+
+// A login that fails before a retry says nothing about the attempt that was already sent.
+func TestDo_StillPendingAfterAFailedLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var login error
+		sender := newSender(t)
+		sender.Prepare = func(context.Context) error { return login }
+		r := Do(within(time.Second), sender, func(context.Context, *member.Route) (int, error) {
+			login = rpctypes.ErrAuthFailed
+			return 0, rpctypes.ErrTimeout
+		})
+		require.Equal(t, Result[int]{Err: rpctypes.ErrAuthFailed, Pending: true}, r)
 	})
 }
