@@ -86,3 +86,18 @@ func TestSettle_AfterAProcessPause(t *testing.T) {
 		}
 	})
 }
+
+// A single endpoint may be a load balancer in front of both clusters, so it gets identity checks
+// too. While those get no response, the conflict lasts.
+func TestSettle_SingleEndpointIsUnresponsive(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newChecker(t)
+		require.NoError(t, c.Observe(&pb.ResponseHeader{ClusterId: 0xa}))
+		require.ErrorIs(t, c.Observe(&pb.ResponseHeader{ClusterId: 0xb}), failure.ErrTwoClusters)
+		for range 2 * ttl / checkInterval {
+			time.Sleep(checkInterval)
+			c.Settle()
+		}
+		require.ErrorIs(t, c.Conflict(), failure.ErrTwoClusters)
+	})
+}

@@ -1,0 +1,20 @@
+package request
+
+import (
+	"testing"
+	"time"
+)
+
+// NewStarvedConn returns a Conn to a healthy cluster, whose [Conn.Starvation] is always the given
+// time. Real starvation is impossible in virtual time, where no goroutine waits for a CPU.
+func NewStarvedConn(t *testing.T, starvation time.Duration) *Conn {
+	e := newEndpoints(t)
+	e.start("a", e.openCluster())
+	conn := logIn(t, ttl, []string{"a"}, e.dialer())
+	d := &conn.pauses
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.timer.Stop()
+	d.checked, d.waited = time.Now().Add(time.Hour), starvation
+	return conn.Conn
+}
