@@ -8,7 +8,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
@@ -67,6 +69,36 @@ func TestDetached_NoSpace(t *testing.T) {
 		_, err = c.Locks.Extend(t.Context(), "doc", h.Token)
 		require.ErrorIs(t, err, locker.ErrLost)
 	})
+}
+
+// etcd applies the overwrite, but returns an error. The holder may not have noticed its loss yet,
+// so the lock must stay held until the temporary lease expires.
+//
+// The test waits for nothing. It runs in real time because TakeAway installs signal handlers.
+func TestTakeAway_OverwriteWithAnUnknownOutcome(t *testing.T) {
+	server := lockertest.NewServer(t)
+	require.NoError(t, server.NewClient().Lock("doc", "alice", nil).Err)
+	failPuts := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		err := invoke(ctx, method, req, reply, cc, opts...)
+		if txn, _ := req.(*pb.TxnRequest); len(txn.GetSuccess()) > 0 && txn.Success[0].GetRequestPut() != nil {
+			return rpctypes.ErrGRPCNoSpace
+		}
+		return err
+	}
+	config := server.Config()
+	config.DialOptions = append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(failPuts)}, config.DialOptions...)
+	operator, err := locker.NewFromConfig(t.Context(), config, 60)
+	require.NoError(t, err)
+	defer operator.Close()
+	c := new(connect.Settings).NewConn(operator)
+	h, err := state.Lock(t.Context(), c, "doc")
+	require.NoError(t, err)
+
+	require.Error(t, TakeAway(c, []state.Holder{h}))
+	resp, err := server.Etcd().Get(t.Context(), "doc")
+	require.NoError(t, err)
+	require.Len(t, resp.Kvs, 1, "the lock should still be held")
+	require.Contains(t, string(resp.Kvs[0].Value), "locker release on ")
 }
 
 // A key with a lease is somebody's lock, even if it has the name of a key in a job's record.
