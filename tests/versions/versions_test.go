@@ -140,7 +140,7 @@ func skipPattern(version string) string {
 	// keepalives.
 	if n[2] < map[int]int{4: 42, 5: 28, 6: 9}[n[1]] {
 		skip = append(skip, "^TestSharedTransactions$")
-		skip = append(skip, "^TestPermissionRevoked$")
+		skip = append(skip, "^TestPermissionRevoked$", "^TestPasswordChanged$")
 	}
 	if n[1] < 5 {
 		// Without --pre-vote, a member that can't win an election can block the others for seconds.
