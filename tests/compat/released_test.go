@@ -99,6 +99,8 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 			replace[current+name] = file
 		}
 	}
+	// This helper depends on internal packages, and only their tests use it.
+	replace[filepath.Join(current, "internal/etcdtest/latency.go")] = ""
 	// The CLI's tests run the scripts in its documentation, so they need the commit's own page.
 	if test := replace[filepath.Join(current, "tests/command/page_test.go")]; test != "" {
 		source, err := os.ReadFile(test)
