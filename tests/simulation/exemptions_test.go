@@ -54,6 +54,7 @@ var (
 	keyTakenAway     = newExemption("key taken away", "an external writer removed the key during the call, or just after a handoff before it")
 	shortWait        = newExemption("short wait", "a wait of up to eight round trips may end before the call has found the lock held")
 	callersInTurn    = newExemption("callers in turn", "a client's callers of a semaphore take turns even if slots are free")
+	rewrittenReader  = newExemption("rewritten reader", "a reader that rewrites its key after a lost response is both earlier and later than a writer; see TestRWLock_LostResponseRejectsBoth")
 	chainOfRejection = newExemption("chain of rejections", "a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
 )
 
