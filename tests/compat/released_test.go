@@ -26,6 +26,8 @@ var changed = map[string]string{
 	"TestOnce_Number": rewordedSkip,
 	"TestOnce_Week":   rewordedSkip,
 
+	"TestJobs_WithoutPermissionForTheRecord": "a denied request is no longer repeated with a new auth token, so etcd denies one fewer",
+
 	"TestPassword_SlowLogin": "a login may now take as long as -command-timeout, even if -dial-timeout is shorter",
 	"TestRestoreWithUsers":   "a client no longer replaces the dead auth token of the program's own etcd client",
 }
