@@ -43,7 +43,7 @@ func TestList_Watched(t *testing.T) {
 	want := onScreen(t, "list", name)
 	require.Equal(t, name+"  held by db-2:4711\n", want)
 	require.Equal(t, want, list(`shown=$(sh -c '"$0" list "$1"; :' "$0" "$1" 2>&1); echo "$shown"`))
-	require.Contains(t, list(`shown=$("$0" list "$1" 2>&1 | cat); echo "$shown"`), "TOKEN")
+	require.Contains(t, list(`shown=$(sh -c '"$0" list "$1" | cat' "$0" "$1" 2>&1); echo "$shown"`), "TOKEN")
 	p := start(t, machines, "list", "-clients", name)
 	require.Zero(t, p.status(t))
 	require.Equal(t, want, p.all(t))
