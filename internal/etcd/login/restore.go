@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/etcd/member"
@@ -62,22 +64,34 @@ func (s *Session) check() {
 // expensive one. It is a login without a user name, which etcd rejects after a quorum read, without
 // checking a password. The request with the auth token is a read that a member serves locally.
 func (s *Session) isDead(t *Token) bool {
-	withToken := func(ctx context.Context, on *member.Route) error {
-		_, err := on.KV.Txn(ctx, &pb.TxnRequest{}, t.Attach()...)
-		return err
-	}
-	withoutToken := func(ctx context.Context, on *member.Route) error {
-		_, err := on.Auth.Authenticate(mark(ctx), &pb.AuthenticateRequest{})
-		return err
-	}
-	return !s.responds(withToken) && s.responds(withoutToken) && !s.responds(withToken)
+	return !s.respondsWith(t) && s.respondsWithoutToken() && !s.respondsWith(t)
 }
 
-// responds reports whether a request gets a response, even a rejection, within [checkTimeout].
-func (s *Session) responds(send func(context.Context, *member.Route) error) bool {
+// respondsWith reports whether a request with the auth token gets a response, even a rejection,
+// within [checkTimeout].
+func (s *Session) respondsWith(t *Token) bool {
 	limit := retry.Limit{Ctx: s.config.Life, Deadline: time.Now().Add(checkTimeout)}
 	r := retry.Do(limit, &retry.Sender{Members: s.config.Members}, func(ctx context.Context, on *member.Route) (struct{}, error) {
-		return struct{}{}, failure.Error(send(ctx, on))
+		_, err := on.KV.Txn(ctx, &pb.TxnRequest{}, t.Attach()...)
+		return struct{}{}, failure.Error(err)
 	})
 	return !errors.Is(r.Err, failure.ErrNoAnswer)
+}
+
+// respondsWithoutToken is like respondsWith for a login without a user name. It tries every member,
+// because probes carry the auth token, and can't show which member is bad if that is dead.
+func (s *Session) respondsWithoutToken() bool {
+	ctx, cancel := context.WithTimeout(mark(s.config.Life), checkTimeout)
+	defer cancel()
+	var responded atomic.Bool
+	routes := s.config.Members.Routes()
+	syncutil.ForEach(routes, len(routes), func(on *member.Route) {
+		s.config.Members.Sent()
+		_, err := on.Auth.Authenticate(ctx, &pb.AuthenticateRequest{}, grpc.WaitForReady(true))
+		if err == nil || ctx.Err() == nil && !failure.Classify(failure.Error(err)).Transient {
+			responded.Store(true)
+			cancel()
+		}
+	})
+	return responded.Load()
 }

@@ -66,6 +66,31 @@ func TestDeadAuthToken_SingleMember(t *testing.T) {
 	})
 }
 
+// Probes carry the dead auth token too, so they don't reveal a frozen member. The client replaces
+// the auth token just as promptly, whichever member that is.
+func TestDeadAuthToken_FrozenMember(t *testing.T) {
+	for frozen := range 3 {
+		synctest.Test(t, func(t *testing.T) {
+			cluster, network := newSecuredNetwork(t, 3)
+			backup := cluster.Snapshot()
+			var conns []*testConn
+			for range 10 { // they prefer different members
+				conns = append(conns, newUserConn(t, network))
+				require.NoError(t, conns[len(conns)-1].read(time.Second))
+			}
+			cluster.Restore(backup)
+			cluster.Members()[frozen].Pause()
+			defer cluster.Members()[frozen].Resume(0)
+			cluster.ElectLeader()
+			var all sync.WaitGroup
+			for _, conn := range conns {
+				all.Go(func() { assert.NoError(t, conn.read(30*time.Second), "member %d is frozen", frozen) })
+			}
+			all.Wait()
+		})
+	}
+}
+
 // Logins are expensive for etcd, so the clients of a restored cluster spread them out.
 func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
