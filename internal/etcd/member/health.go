@@ -86,6 +86,9 @@ func (h *health) lateBy(now time.Time) time.Duration {
 	return now.Sub(later(h.overtaken.Add(h.tolerance), h.asked.Add(h.reach())))
 }
 
+// quick reports whether the most recent response took little more than a network round trip.
+func (h *health) quick() bool { return h.answer.took() < minTolerance+h.distance }
+
 // superseded reports whether a stream should leave the route, given the best rank of any route.
 func (h *health) superseded(best rank, now time.Time) bool {
 	return best == healthy && (h.retired || h.strikes > 0 || h.lateBy(now) >= 0)

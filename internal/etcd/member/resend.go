@@ -103,6 +103,9 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	case !h.overtaken.IsZero() && v.better:
 		wait := min(h.tolerance, max(m.Limit/4, 2*v.first.took()))
 		return later(h.overtaken.Add(wait), m.Sent.Add(min(h.reach(), m.Limit/2))), false
+	case h.answer.sent.Before(m.Sent) && !h.quick():
+		// That probe may have waited for an election, so its latency says nothing about the message.
+		return time.Time{}, false
 	case !h.partial.IsZero() && m.Kind != Keepalive:
 		return later(v.hungBehindProxyAt(), v.resendBlindlyAt(m, minOverdue*time.Duration(m.Resends))), false
 	case h.answer.sent.Before(m.Sent), m.Kind == Keepalive:
@@ -161,7 +164,7 @@ func (v *evidence) resendLoginAt(m Message) time.Time {
 	case !h.overtaken.IsZero() && v.better:
 		return later(later(h.asked, m.Sent).Add(wait), h.overtaken.Add(min(h.tolerance, wait)))
 	case h.answer.sent.Before(m.Sent):
-	case elected && h.answer.took() < minTolerance+h.distance:
+	case elected && h.quick():
 		return h.answer.arrived.Add(loginTime)
 	case h.partial.IsZero():
 	case m.Kind == RoundRobinLogin:

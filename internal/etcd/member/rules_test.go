@@ -136,6 +136,13 @@ func TestRules(t *testing.T) {
 		{"long silence without an election", 3, Request, timeout, election(25*ms, 1), 5900 * ms, false},
 		{"member frozen behind a proxy", 1, Request, timeout, behindProxy(25*ms, 1, 1), 126 * ms, false},
 		{"member has been frozen behind a proxy for a while", 1, Request, timeout, behindProxy(-time.Second, 1, 1), 25 * ms, false},
+		{"leader frozen behind a proxy: the last probes waited for the election", 1, Request, timeout, func(s *scene) {
+			s.probe(-2*time.Second, time.Second, 0, 0)
+		}, never, false},
+		{"leader frozen behind a proxy: the next probes are quick", 1, Request, timeout, func(s *scene) {
+			s.probe(-2*time.Second, time.Second, 0, 0)
+			s.probe(25*ms, ms, 0, 0)
+		}, 25 * ms, false},
 		{"proxy whose probes miss the frozen member", 1, Request, timeout, behindProxy(25*ms, 1, 2, 1), 125 * ms, false},
 		{"proxy, second resend", 1, Request, timeout, func(s *scene) { s.message.Resends = 1; behindProxy(25*ms, 1, 2, 1)(s) }, 225 * ms, false},
 		{"one endpoint, probes denied", 1, Request, timeout, behindProxy(25*ms, 0, 0, 0), 125 * ms, false},
