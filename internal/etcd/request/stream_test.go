@@ -3,8 +3,11 @@ package request
 import (
 	"context"
 	"errors"
+	"net"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,14 +20,17 @@ import (
 
 // fakeWatch is an etcd that records the context of a watch stream, and fails to open it with err.
 type fakeWatch struct {
+	pb.Watch_WatchClient
 	err    error
 	opened context.Context
 }
 
 func (w *fakeWatch) Watch(ctx context.Context, _ ...grpc.CallOption) (pb.Watch_WatchClient, error) {
 	w.opened = ctx
-	return nil, w.err
+	return w, w.err
 }
+
+func (w *fakeWatch) Context() context.Context { return w.opened }
 
 func TestOpen(t *testing.T) {
 	errRejected := errors.New("rejected")
@@ -45,6 +51,52 @@ func TestOpen(t *testing.T) {
 		require.NotEmpty(t, md.Get(rpctypes.MetadataRequireLeaderKey), "etcd must close the stream if the member has no leader")
 		require.Error(t, etcd.opened.Err(), "open leaked a stream")
 	}
+}
+
+// A jammedConn blocks writes once it is jammed, and fails them when broken is closed.
+type jammedConn struct {
+	net.Conn
+	jammed *atomic.Bool
+	broken chan struct{}
+}
+
+func (c jammedConn) Write(p []byte) (int, error) {
+	if c.jammed.Load() {
+		<-c.broken
+		c.Close()
+	}
+	return c.Conn.Write(p)
+}
+
+// If a connection breaks before a new stream has been sent, the stream fails, so that its owner can
+// pick another member. gRPC must not hold on to it while it reconnects.
+func TestOpen_NoTransparentRetry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e, jammed, broken := newEndpoints(t), new(atomic.Bool), make(chan struct{})
+		e.start("a", e.openCluster())
+		conn := logIn(t, ttl, []string{"a"}, grpc.WithContextDialer(func(ctx context.Context, name string) (net.Conn, error) {
+			if jammed.Load() {
+				<-ctx.Done()
+				return nil, ctx.Err()
+			}
+			server, _ := e.servers.Load(name)
+			c, err := server.(pipeListener).dial()
+			return jammedConn{c, jammed, broken}, err
+		}))
+		require.NoError(t, conn.read(time.Second))
+		synctest.Wait()
+		jammed.Store(true)
+		require.Error(t, conn.read(ms)) // occupies gRPC's writer
+		s, err := conn.pick(t).OpenWatches(t.Context())
+		require.NoError(t, err)
+		defer s.Cancel()
+		close(broken)
+		synctest.Wait()
+		began := time.Now()
+		_, err = s.Client.Recv()
+		require.Error(t, err)
+		require.Zero(t, time.Since(began))
+	})
 }
 
 // After a busy period, etcd sends many events in one response, which can exceed gRPC's default
