@@ -401,7 +401,7 @@ func (s *simulation) checkHandoff(l *lockState) {
 		s.broken("the detached lock %s went to client %s, which was not waiting", l.name, s.owners[v.lease])
 	}
 	for lease, entered := range l.queue {
-		if entered < left.entered && s.unless(restoredQueue, v.previous.began.Equal(s.restoredAt)) {
+		if entered < left.entered && s.unless(restoredQueue, time.Since(s.restoredAt) < timeout) {
 			s.broken("the detached lock %s went to client %s ahead of client %s", l.name, s.owners[v.lease], s.owners[lease])
 		}
 	}

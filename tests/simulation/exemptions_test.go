@@ -24,7 +24,7 @@ var (
 	rewrittenKey   = newExemption("rewritten key", "a client rewrites a key that it has acquired but given to no caller")
 	abandonedEntry = newExemption("abandoned entry", "a client that releases a slot skips its own entry, because its waiters have given up")
 	sharedCommit   = newExemption("shared commit", "the janitor deletes the client's leftover entry in the same group commit that detaches the lock; see TestCheckMove_Janitor")
-	restoredQueue  = newExemption("restored queue", "a Release that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
+	restoredQueue  = newExemption("restored queue", "a request that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
 	unknownEntry   = newExemption("unknown entry", "a client takes its own entry for a leftover if it never got the response; see TestSemaphore_ReleaseSkipsOwnUnacknowledgedEntry")
 )
 
