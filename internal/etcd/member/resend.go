@@ -51,7 +51,7 @@ type Message struct {
 	Sent  time.Time
 	Limit time.Duration // how long the sender can afford to wait
 
-	Previous time.Duration // for a keepalive, how long the previous one took
+	Previous time.Duration // for a keepalive, how long the previous one took outside this process
 
 	Resends     int  // how often the message has been resent before
 	Backstopped bool // one of those resends was for the backstop
