@@ -352,6 +352,12 @@ func isWrite(req any) bool {
 func (h handler) work(ctx context.Context, req any) error {
 	c := h.cluster
 	switch req.(type) {
+	case *pb.RangeRequest:
+		// A read waits for a core in gRPC and in Raft, behind the logins.
+		for range 2 {
+			h.cores <- struct{}{}
+			<-h.cores
+		}
 	case *pb.LeaseTimeToLiveRequest:
 		return h.forwardToLessor(ctx)
 	case *pb.AuthenticateRequest:

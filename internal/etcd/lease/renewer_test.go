@@ -89,7 +89,7 @@ func TestRenewer_OneAttemptWaitsForALogin(t *testing.T) {
 				start := time.Now()
 				l := startLease(t, time.Minute, etcd)
 				time.Sleep(2 * interval)
-				require.EqualValues(t, 2, etcd.auth.logins.Load())
+				require.EqualValues(t, 3, etcd.auth.logins.Load(), "the first login, the slow one and its backstop")
 				require.Equal(t, 2+hung, etcd.streams.Load())
 				require.NotNil(t, l.renewal.Load())
 				require.Equal(t, interval+failure.MinBackoff+login+time.Duration(hung)*overdue, l.renewal.Load().LastRenewal.Sub(start))

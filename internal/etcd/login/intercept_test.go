@@ -85,6 +85,8 @@ func TestRetry_ResendsOnEvidence(t *testing.T) {
 				} else if _, ok := req.(*pb.AuthenticateRequest); ok {
 					checked.Add(1)
 					syncutil.Sleep(ctx, c.login)
+				} else if c.hanging < 0 { // a probe waits for a CPU too
+					syncutil.Sleep(ctx, c.login/8)
 				}
 				return ctx.Err()
 			}

@@ -76,11 +76,12 @@ type Session struct {
 	last    *Token        // the most recent login; nil if the next caller must send one
 	backoff time.Duration // the delay after that login if it failed, otherwise 0
 	grace   time.Duration // the grace period for the member that issued the auth token
+	started bool          // the Session has had an auth token, so leases may depend on a login
 }
 
 // NewSession returns a Session, without logging in.
 func NewSession(config Config) *Session {
-	s := &Session{config: config, grace: minGrace}
+	s := &Session{config: config, grace: minGrace, started: config.AuthToken != ""}
 	if config.AuthToken != "" {
 		s.last = &Token{done: make(chan struct{}), option: bearerOf(config.AuthToken)}
 		close(s.last.done)
@@ -159,7 +160,7 @@ func (s *Session) logIn(ctx context.Context, t *Token) {
 	md, _ := metadata.FromOutgoingContext(ctx)
 	md.Delete(rpctypes.TokenFieldNameGRPC) // the caller's, for another service
 	ctx = clientv3.WithRequireLeader(mark(metadata.NewOutgoingContext(ctx, md)))
-	sender := &retry.Sender{Members: s.config.Members, Kind: member.Login, Urgency: min(s.config.Timeout, s.config.TTL/2)}
+	sender := &retry.Sender{Members: s.config.Members, Kind: member.Login, Urgency: s.urgency()}
 	r := retry.Result[Token]{Err: failure.ErrNoAnswer}
 	for errors.Is(r.Err, failure.ErrNoAnswer) && ctx.Err() == nil {
 		r = retry.Do(retry.Limit{Ctx: ctx, Deadline: time.Now().Add(startOverAfter)}, sender, s.authenticate)
@@ -168,9 +169,19 @@ func (s *Session) logIn(ctx context.Context, t *Token) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.backoff = min(max(minBackoff, 2*s.backoff), maxBackoff); r.Err == nil {
-		s.backoff = 0
+		s.backoff, s.started = 0, true
 	}
 	close(t.done)
+}
+
+// urgency returns how long the client can afford to wait for a login.
+func (s *Session) urgency() time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.started {
+		return min(s.config.Timeout, s.config.TTL/2)
+	}
+	return s.config.Timeout
 }
 
 // authenticate sends one login, and returns a Token with just the option and the issuer.

@@ -109,20 +109,37 @@ func TestAwait_OneRequestForAll(t *testing.T) {
 	})
 }
 
-// A slow login is not repeated while all members respond, because a duplicate would only add to
-// their load.
+// A leadership transfer drops a login without any sign in the probes. The login is resent after
+// half the timeout, or sooner if leases may depend on it.
+func TestAwait_DroppedLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.config.Timeout, f.config.TTL = 20*time.Second, 12*time.Second
+		for _, backstop := range []time.Duration{10 * time.Second, 3 * time.Second} {
+			f.forget(f.Known())
+			f.ignoreFirst = f.requests.Load() + 1
+			began := time.Now()
+			_, err := f.logIn(t.Context())
+			require.NoError(t, err)
+			require.Equal(t, backstop+time.Second, time.Since(began))
+		}
+	})
+}
+
+// A slow login is repeated only once while all members respond, because further duplicates would
+// only add to their load.
 func TestAwait_SlowLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.ignoreFirst = 1
+		f.ignoreFirst = 2
 		ctx, cancel := context.WithTimeout(t.Context(), startOverAfter-1)
 		defer cancel()
 		_, err := f.logIn(ctx)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.EqualValues(t, 1, f.requests.Load())
+		require.EqualValues(t, 2, f.requests.Load())
 		_, err = f.logIn(t.Context())
 		require.NoError(t, err)
-		require.EqualValues(t, 2, f.requests.Load())
+		require.EqualValues(t, 3, f.requests.Load())
 	})
 }
 

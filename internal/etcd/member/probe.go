@@ -64,9 +64,7 @@ func (s *Set) record(on *Route, a answer, delay time.Duration) {
 	}
 	s.elected = later(s.elected, a.elected)
 	if a.sent.After(s.first.sent) {
-		if s.first = a; a.took() > 2*minTolerance {
-			s.slow = a
-		}
+		s.first = a
 	}
 }
 

@@ -8,6 +8,10 @@ const (
 	// loginTime is the extra time that a login gets. It takes etcd about 80 ms of CPU time.
 	loginTime = 225 * time.Millisecond
 
+	// burstRatio bounds how many times longer a login takes than a probe during a burst of logins.
+	// A probe waits for a CPU too, but needs only a few turns, whereas a password needs many.
+	burstRatio = 16
+
 	// maxAskInterval is the longest time between the rounds of probes that one message asks for.
 	maxAskInterval = 4 * time.Second
 )
@@ -21,7 +25,7 @@ const (
 	Request Kind = iota
 
 	// A Login costs CPU time even if the client cancels it. It needs a much longer silence than a
-	// request, and has no backstop.
+	// request, and much quicker probes for the backstop.
 	Login
 
 	// A RoundRobinLogin is a login on a connection that takes the members in turn. One resend
@@ -64,7 +68,6 @@ type evidence struct {
 	single bool   // there is no other route
 
 	first   answer    // the first response to the most recent round that has one
-	slow    answer    // the most recent such response that took longer than two tolerances
 	elected time.Time // when etcd last told a probe that its leader had changed
 
 	delay, overdue time.Duration
@@ -99,7 +102,7 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 	case v.elected.After(m.Sent), !m.Kind.IsLogin() && v.showsElection(m):
 		return m.Sent.Add(minOverdue << min(m.Resends, 6)), false // elections can come in series
 	case m.Kind.IsLogin():
-		return v.resendLoginAt(m), false
+		return v.resendLoginAt(m)
 	case !h.overtaken.IsZero() && v.better:
 		wait := min(h.tolerance, max(m.Limit/4, 2*v.first.took()))
 		return later(h.overtaken.Add(wait), m.Sent.Add(min(h.reach(), m.Limit/2))), false
@@ -156,21 +159,23 @@ func (v *evidence) showsElection(m Message) bool {
 
 // resendLoginAt is [evidence.resendAt] for a login. A burst of logins can silence members and cause
 // elections by itself, and duplicates would prolong it. So an election counts only once the login's
-// member responds quickly again, and a silent member only after a stall.
-func (v *evidence) resendLoginAt(m Message) time.Time {
+// member responds quickly again, and a silent member only after a stall. Probes without an auth
+// token reveal no Raft term, so only the backstop finds a login that a quick election has dropped.
+func (v *evidence) resendLoginAt(m Message) (at time.Time, backstop bool) {
 	h, wait := &v.own, stall(m.Limit, 0)
-	elected := v.termThen > 0 && v.term > v.termThen || v.slow.sent.After(m.Sent) && h.answer.sent.After(v.slow.sent)
 	switch {
 	case !h.overtaken.IsZero() && v.better:
-		return later(later(h.asked, m.Sent).Add(wait), h.overtaken.Add(min(h.tolerance, wait)))
+		return later(later(h.asked, m.Sent).Add(wait), h.overtaken.Add(min(burstRatio*v.first.took(), 2*wait))), false
 	case h.answer.sent.Before(m.Sent):
-	case elected && h.quick():
-		return h.answer.arrived.Add(loginTime)
+	case v.termThen > 0 && v.term > v.termThen && h.quick():
+		return h.answer.arrived.Add(loginTime), false
+	case h.partial.IsZero() && !m.Backstopped:
+		return m.Sent.Add(max(m.Limit/2, 2*usualStall, burstRatio*h.answer.took(), v.delay)), true
 	case h.partial.IsZero():
 	case m.Kind == RoundRobinLogin:
-		return later(h.partial.Add(wait), m.Sent.Add(wait<<min(m.Resends, 8)))
+		return later(h.partial.Add(wait), m.Sent.Add(wait<<min(m.Resends, 8))), false
 	default:
-		return later(v.hungBehindProxyAt(), v.resendBlindlyAt(m, minTolerance*time.Duration(1+m.Resends)))
+		return later(v.hungBehindProxyAt(), v.resendBlindlyAt(m, minTolerance*time.Duration(1+m.Resends))), false
 	}
-	return time.Time{}
+	return time.Time{}, false
 }

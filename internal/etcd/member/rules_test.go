@@ -66,7 +66,7 @@ func (s *scene) probe(sent, took time.Duration, routes ...int) {
 func (s *scene) resendAt() time.Duration {
 	own := s.routes[0]
 	v := evidence{
-		own: own.health, better: s.bestRank() < own.rank(), single: len(s.routes) == 1, first: s.first, slow: s.slow, elected: s.elected,
+		own: own.health, better: s.bestRank() < own.rank(), single: len(s.routes) == 1, first: s.first, elected: s.elected,
 		delay: s.delay, overdue: overdue(s.message, own.distance, s.delay), termThen: s.term, term: max(s.term, s.first.Term),
 	}
 	if resendAt, _ := v.resendAt(s.message); !resendAt.IsZero() {
@@ -152,23 +152,25 @@ func TestRules(t *testing.T) {
 		{"keepalive: election", 3, Keepalive, timeout / 2, election(312*ms, 2), 25 * ms, false},
 		{"watch stream is stuck", 3, Watch, timeout, quick(400 * ms), 25 * ms, false},
 
-		{"login: burst that leaves probes quick", 3, Login, timeout, quick(250 * ms), never, false},
+		{"login: dropped by an election that no probe shows", 3, Login, timeout, quick(250 * ms), 2500 * ms, false},
+		{"login: dropped twice", 3, Login, timeout, func(s *scene) { s.message.Backstopped = true; quick(250 * ms)(s) }, never, false},
 		{"login: burst that slows every probe", 3, Login, timeout, func(s *scene) {
 			s.probe(250*ms, 1500*ms, 0, 1, 2)
-			s.probe(2*time.Second, 300*ms, 0, 1, 2)
-		}, never, false},
+			s.probe(2*time.Second, 500*ms, 0, 1, 2)
+		}, 8 * time.Second, false},
+		{"login: burst in which the etcd leader responds first", 3, Login, timeout, func(s *scene) { s.probe(250*ms, 300*ms, 1) }, 2550 * ms, true},
 		{"login: member frozen", 3, Login, timeout, hung(250 * ms), 1250 * ms, true},
 		{"login: member frozen, 5 s TTL", 3, Login, timeout / 2, hung(250 * ms), 875 * ms, true},
-		{"login: election, before a quick probe", 3, Login, timeout, election(250*ms, 0), never, false},
+		{"login: election, before a quick probe", 3, Login, timeout, election(250*ms, 0), 20 * time.Second, false},
 		{"login: election that other readers hide", 3, Login, timeout, func(s *scene) {
 			election(250*ms, 0)(s)
 			s.probe(2*time.Second, ms, 0, 1)
-		}, 2226 * ms, false},
+		}, 2500 * ms, false},
 		{"login: leadership transfer", 3, Login, timeout, func(s *scene) {
 			s.round(250 * ms)
 			s.respond(0, 250*ms, 251*ms, Reply{Term: 2})
 		}, 476 * ms, false},
-		{"login: burst with one endpoint", 1, Login, timeout, behindProxy(250*ms, 0, 0, 0), never, false},
+		{"login: dropped with one endpoint", 1, Login, timeout, behindProxy(250*ms, 0, 0, 0), 2500 * ms, false},
 		{"login: member frozen behind a proxy", 1, Login, timeout, behindProxy(250*ms, 0, 0), 351 * ms, false},
 		{"login: member frozen on a round-robin connection", 1, RoundRobinLogin, timeout, behindProxy(250*ms, 0, 0), 1251 * ms, false},
 	} {

@@ -59,11 +59,11 @@ type Set struct {
 	changed chan struct{} // closed and replaced when a route's health changes
 	routes  []*Route      // never empty, and in random order
 
-	first, slow answer    // as in evidence
-	elected     time.Time // as in evidence
-	lastRound   time.Time // when probes were last sent
-	stalling    bool      // [Set.awaitStall] is running
-	redialed    time.Time // when [Set.Redial] last took effect
+	first     answer    // as in evidence
+	elected   time.Time // as in evidence
+	lastRound time.Time // when probes were last sent
+	stalling  bool      // [Set.awaitStall] is running
+	redialed  time.Time // when [Set.Redial] last took effect
 }
 
 // NewSet returns a Set that has no routes until [Set.Start] is called.

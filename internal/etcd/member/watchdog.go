@@ -90,7 +90,7 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 			return true, backstop
 		}
 		wakeAt := resendAt
-		if resendAt.IsZero() || backstop { // more probes may give an earlier reason
+		if resendAt.IsZero() || backstop || m.Kind.IsLogin() { // more probes may give an earlier reason
 			if !askAt.After(now) {
 				askAt = now.Add(cmp.Or(s.ask(m.Limit), askInterval(m, now.Sub(m.Sent))))
 			}
@@ -116,6 +116,6 @@ func (w *Watchdog) evidence() (evidence, <-chan struct{}) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	v.own, v.better, v.single = on.health, s.bestRank() < on.rank(), len(s.routes) == 1
-	v.first, v.slow, v.elected = s.first, s.slow, s.elected
+	v.first, v.elected = s.first, s.elected
 	return v, s.changed
 }

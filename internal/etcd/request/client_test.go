@@ -333,7 +333,7 @@ func TestNewFromConfig_SlowFirstLogin(t *testing.T) {
 			config.DialTimeout = dialTimeout
 			w.loginTime.Store(int64(limit - 100*time.Millisecond))
 			w.fromConfig(context.Background(), config)
-			require.EqualValues(t, 1, w.logins.Load())
+			require.LessOrEqual(t, w.logins.Load(), int64(2), "the login and its backstop")
 
 			w.loginTime.Store(int64(time.Hour))
 			began := time.Now()

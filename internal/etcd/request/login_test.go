@@ -157,8 +157,8 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 	})
 }
 
-// etcd rejects the auth token, and is so busy that a login takes five seconds. The request must not
-// cause more than one.
+// etcd rejects the auth token, and a login takes five seconds although probes are quick. The
+// request must cause only that login and its backstop.
 func TestLogin_SlowAfterARejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
@@ -168,7 +168,7 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 		before := network.Logins()
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute))
-		require.Equal(t, 1, network.Logins()-before)
+		require.Equal(t, 2, network.Logins()-before)
 	})
 }
 
