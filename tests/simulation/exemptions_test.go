@@ -52,10 +52,11 @@ var (
 	laggingMember    = newExemption("lagging member", "every attempt of a call may go to a lagging member")
 	beforeFirstProbe = newExemption("before the first probe", "a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
 	delayedResponse  = newExemption("delayed response", "a delayed goroutine may not have seen etcd's response when its context is done")
+	delayedNotice    = newExemption("delayed notice", "the goroutine that tells a holder of an expired lease may be delayed twice, by up to 5 ms")
 	keyTakenAway     = newExemption("key taken away", "an external writer removed the key during the call, or just after a handoff before it")
 	shortWait        = newExemption("short wait", "a wait of up to eight round trips may end before the call has found the lock held")
 	callersInTurn    = newExemption("callers in turn", "a client's callers of a semaphore take turns even if slots are free")
-	rewrittenReader  = newExemption("rewritten reader", "a reader that rewrites its key after a lost response is both earlier and later than a writer; see TestRWLock_LostResponseRejectsBoth")
+	rewrittenCaller  = newExemption("rewritten caller", "a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
 	chainOfRejection = newExemption("chain of rejections", "a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
 )
 
