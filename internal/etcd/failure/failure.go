@@ -117,12 +117,29 @@ func AuthTokenRejected(err error) bool {
 	return errors.Is(err, rpctypes.ErrInvalidAuthToken) || errors.Is(err, rpctypes.ErrAuthOldRevision) || errors.Is(err, rpctypes.ErrUserEmpty)
 }
 
-type retryable struct{ error }
+type retryable struct {
+	error
+	removed <-chan struct{}
+}
 
 func (r retryable) Unwrap() error { return r.error }
 
-// Retryable marks a rejection as transient, because the client is about to remove its cause.
-func Retryable(err error) error { return retryable{err} }
+// Retryable marks a rejection as transient, because the client is about to remove its cause. The
+// channel is closed once it has.
+func Retryable(err error, removed <-chan struct{}) error { return retryable{err, removed} }
+
+// BackOff sleeps for d after a transient error, or until ctx is done. It returns true as soon as
+// the cause of a [Retryable] error is removed.
+func BackOff(ctx context.Context, err error, d time.Duration) (removed bool) {
+	r, _ := errors.AsType[retryable](err)
+	select {
+	case <-r.removed:
+		return true
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return false
+}
 
 // A Class describes what an error means for the request that caused it.
 type Class struct {

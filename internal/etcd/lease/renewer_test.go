@@ -11,7 +11,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
@@ -70,7 +69,8 @@ func TestRenewer_NoResendWhileARoundMakesProgress(t *testing.T) {
 }
 
 // etcd rejects the first stream's auth token, and the login takes long enough for several resends.
-// Only one attempt waits for it. If that attempt's keepalive then hangs, it is resent as usual.
+// Only one attempt waits for it, and starts without a backoff. If that attempt's keepalive then
+// hangs, it is resent as usual.
 func TestRenewer_OneAttemptWaitsForALogin(t *testing.T) {
 	const login = 3*overdue + time.Second
 	for name, hung := range map[string]int64{"then succeeds": 0, "then hangs": 1} {
@@ -92,7 +92,7 @@ func TestRenewer_OneAttemptWaitsForALogin(t *testing.T) {
 				require.EqualValues(t, 3, etcd.auth.logins.Load(), "the first login, the slow one and its backstop")
 				require.Equal(t, 2+hung, etcd.streams.Load())
 				require.NotNil(t, l.renewal.Load())
-				require.Equal(t, interval+failure.MinBackoff+login+time.Duration(hung)*overdue, l.renewal.Load().LastRenewal.Sub(start))
+				require.Equal(t, interval+login+time.Duration(hung)*overdue, l.renewal.Load().LastRenewal.Sub(start))
 			})
 		})
 	}

@@ -83,7 +83,8 @@ type Session struct {
 func NewSession(config Config) *Session {
 	s := &Session{config: config, grace: minGrace, started: config.AuthToken != ""}
 	if config.AuthToken != "" {
-		s.last = &Token{done: make(chan struct{}), option: bearerOf(config.AuthToken)}
+		s.last = newToken()
+		s.last.option = bearerOf(config.AuthToken)
 		close(s.last.done)
 	}
 	return s
@@ -91,12 +92,15 @@ func NewSession(config Config) *Session {
 
 // A Token is the outcome of a login. A nil Token stands for a client that doesn't log in.
 type Token struct {
+	discarded  chan struct{}   // closed when the Session stops using the auth token
 	done       chan struct{}   // closed once the fields below are set
 	option     grpc.CallOption // attaches the auth token; nil if authentication was disabled
 	issuer     *member.Route
 	err        error
 	receivedAt time.Time // zero for Config.AuthToken
 }
+
+func newToken() *Token { return &Token{discarded: make(chan struct{}), done: make(chan struct{})} }
 
 // Attach returns the options of a call, followed by one that attaches the auth token.
 func (t *Token) Attach(opts ...grpc.CallOption) []grpc.CallOption {
@@ -130,7 +134,7 @@ func (s *Session) Await(ctx context.Context) (*Token, error) {
 	s.mu.Lock()
 	t := s.last
 	if t == nil || syncutil.Closed(t.done) && t.err != nil && time.Since(t.receivedAt) >= s.backoff {
-		t = &Token{done: make(chan struct{})}
+		t = newToken()
 		s.last = t
 		s.config.Tasks.Go(func() {
 			// Detach from the caller, but keep the context's values for interceptors.
@@ -225,22 +229,26 @@ func (s *Session) Check(used *Token, on *member.Route, err error) error {
 	if !failure.AuthTokenRejected(err) {
 		return err
 	}
+	// The retry joins the next login at once, because a new auth token may be short-lived: every
+	// change to users or roles invalidates a JWT.
+	err = failure.Retryable(err, used.discarded)
 	if used != s.Known() || !s.config.OnRejected() {
-		return failure.Retryable(err)
+		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	switch age := time.Since(used.receivedAt); {
 	case s.last != used:
 	case age >= maxGrace:
-		s.last = nil
+		s.discard()
 		if age >= 2*maxGrace {
 			s.grace = minGrace
 		}
 	case age >= s.grace && on == used.issuer:
-		s.last, s.grace = nil, min(2*s.grace, maxGrace)
+		s.discard()
+		s.grace = min(2*s.grace, maxGrace)
 	}
-	return failure.Retryable(err)
+	return err
 }
 
 // forget discards an auth token, unless it has already been replaced.
@@ -248,6 +256,12 @@ func (s *Session) forget(t *Token) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.last == t {
-		s.last = nil
+		s.discard()
 	}
+}
+
+// discard makes the next caller log in. The caller must hold s.mu.
+func (s *Session) discard() {
+	close(s.last.discarded)
+	s.last = nil
 }

@@ -116,12 +116,12 @@ func TestAwait_DroppedLogin(t *testing.T) {
 		f := newFixture(t)
 		f.config.Timeout, f.config.TTL = 20*time.Second, 12*time.Second
 		for _, backstop := range []time.Duration{10 * time.Second, 3 * time.Second} {
-			f.forget(f.Known())
 			f.ignoreFirst = f.requests.Load() + 1
 			began := time.Now()
-			_, err := f.logIn(t.Context())
+			token, err := f.Await(t.Context())
 			require.NoError(t, err)
 			require.Equal(t, backstop+time.Second, time.Since(began))
+			f.forget(token)
 		}
 	})
 }

@@ -115,6 +115,33 @@ func TestLogin_RejectedDuringGracePeriod(t *testing.T) {
 	})
 }
 
+// Every request that is backing off from a rejection joins the next login. With JWT, a new auth
+// token lasts only until the next change to users or roles.
+func TestLogin_EndsTheBackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, network := newSecuredNetwork(t, 3)
+		conn := newUserConn(t, network)
+		first := conn.session.Known()
+		retried := make([]time.Time, 10)
+		var all sync.WaitGroup
+		for i := range retried {
+			all.Go(func() {
+				assert.NoError(t, Do(within(time.Minute), conn.Conn, func(context.Context, Member) (struct{}, error) {
+					if retried[i] = time.Now(); conn.session.Known() == first {
+						return struct{}{}, conn.session.Check(first, nil, rpctypes.ErrGRPCAuthOldRevision)
+					}
+					return struct{}{}, nil
+				}).Err)
+			})
+			time.Sleep(25 * ms)
+		}
+		all.Wait()
+		for _, at := range retried {
+			require.Equal(t, retried[0], at)
+		}
+	})
+}
+
 // etcd has rejected the auth token, and is now unresponsive. Each request waits for the login until
 // its own deadline.
 func TestLogin_UnresponsiveEtcd(t *testing.T) {

@@ -18,7 +18,6 @@ import (
 
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/etcd/member"
-	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // requireLeaderAfter limits how long a first attempt waits unnoticed on a member that has no etcd
@@ -116,7 +115,7 @@ func (r *request[T]) run(resends int) {
 		if retry := r.settle(m.On, value, err); !retry || resent {
 			return
 		}
-		syncutil.Sleep(r.ctx, backoff)
+		failure.BackOff(r.ctx, err, backoff)
 	}
 }
 
