@@ -2,7 +2,6 @@ package login
 
 import (
 	"context"
-	"errors"
 	"math/rand/v2"
 	"sync/atomic"
 	"time"
@@ -68,14 +67,15 @@ func (s *Session) isDead(t *Token) bool {
 }
 
 // respondsWith reports whether a request with the auth token gets a response, even a rejection,
-// within [checkTimeout].
+// within [checkTimeout]. Only the clock can tell: etcd rejects a dead auth token at the request's
+// deadline, and that rejection may arrive before the client's own timer fires.
 func (s *Session) respondsWith(t *Token) bool {
 	limit := retry.Limit{Ctx: s.config.Life, Deadline: time.Now().Add(checkTimeout)}
-	r := retry.Do(limit, &retry.Sender{Members: s.config.Members}, func(ctx context.Context, on *member.Route) (struct{}, error) {
+	retry.Do(limit, &retry.Sender{Members: s.config.Members}, func(ctx context.Context, on *member.Route) (struct{}, error) {
 		_, err := on.KV.Txn(ctx, &pb.TxnRequest{}, t.Attach()...)
 		return struct{}{}, failure.Error(err)
 	})
-	return !errors.Is(r.Err, failure.ErrNoAnswer)
+	return time.Now().Before(limit.Deadline)
 }
 
 // respondsWithoutToken is like respondsWith for a login without a user name. It tries every member,

@@ -327,3 +327,24 @@ func TestIsDead_OutageEndsDuringTheCheck(t *testing.T) {
 		})
 	}
 }
+
+// A deadlineKV rejects the auth token when the request's deadline passes.
+type deadlineKV struct{ pb.KVClient }
+
+func (deadlineKV) Txn(ctx context.Context, _ *pb.TxnRequest, _ ...grpc.CallOption) (*pb.TxnResponse, error) {
+	deadline, _ := ctx.Deadline()
+	time.Sleep(time.Until(deadline))
+	return nil, rpctypes.ErrGRPCInvalidAuthToken
+}
+
+// etcd rejects a dead auth token at the request's deadline, which can overtake the client's timer.
+func TestIsDead_RejectedAtTheDeadline(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t)
+		f.requireToken(t, "token 1")
+		f.config.Members.Routes()[0].KV = deadlineKV{}
+		for range 100 { // simultaneous timers fire in a random order
+			require.True(t, f.isDead(f.Known()))
+		}
+	})
+}
