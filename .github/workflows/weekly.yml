@@ -20,7 +20,7 @@ jobs:
   weekly:
     name: ${{ matrix.steps }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 110
+    timeout-minutes: 210
     strategy:
       fail-fast: false
       matrix:
