@@ -22,6 +22,7 @@ import (
 type Member struct {
 	conn  *Conn
 	Route *member.Route
+	tried bool // the caller has tried this route before, without success
 }
 
 // Member returns the best member for a stream, after a login if one is needed.
@@ -30,7 +31,7 @@ func (c *Conn) Member(ctx context.Context, tried member.Tried) (Member, error) {
 		return Member{}, err
 	}
 	on, err := c.Pick(ctx, member.Request, tried)
-	return Member{c, on}, err
+	return Member{conn: c, Route: on, tried: slices.Contains(tried, on)}, err
 }
 
 // noRecvLimit lifts gRPC's 4 MiB limit on responses, as clientv3 does for its own calls.
