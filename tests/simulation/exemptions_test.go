@@ -21,11 +21,12 @@ func newExemption(name, reason string) *exemption {
 
 // Exemptions from the order of the queue.
 var (
-	rewrittenKey   = newExemption("rewritten key", "a client rewrites a key that it has acquired but given to no caller")
-	abandonedEntry = newExemption("abandoned entry", "a client that releases a slot skips its own entry, because its waiters have given up")
-	sharedCommit   = newExemption("shared commit", "the janitor deletes the client's leftover entry in the same group commit that detaches the lock; see TestCheckMove_Janitor")
-	restoredQueue  = newExemption("restored queue", "a request that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
-	unknownEntry   = newExemption("unknown entry", "a client takes its own entry for a leftover if it never got the response; see TestSemaphore_ReleaseSkipsOwnUnacknowledgedEntry")
+	rewrittenKey    = newExemption("rewritten key", "a client rewrites a key that it has acquired but given to no caller")
+	rejectedRelease = newExemption("rejected release", "a client rewrites a key that it couldn't release, because the password changed during its login")
+	abandonedEntry  = newExemption("abandoned entry", "a client that releases a slot skips its own entry, because its waiters have given up")
+	sharedCommit    = newExemption("shared commit", "the janitor deletes the client's leftover entry in the same group commit that detaches the lock; see TestCheckMove_Janitor")
+	restoredQueue   = newExemption("restored queue", "a request that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
+	unknownEntry    = newExemption("unknown entry", "a client takes its own entry for a leftover if it never got the response; see TestSemaphore_ReleaseSkipsOwnUnacknowledgedEntry")
 )
 
 // Exemptions from the rules for losses and releases.
@@ -54,6 +55,7 @@ var (
 	delayedResponse  = newExemption("delayed response", "a delayed goroutine may not have seen etcd's response when its context is done")
 	delayedNotice    = newExemption("delayed notice", "the goroutine that tells a holder of an expired lease may be delayed twice, by up to 5 ms")
 	keyTakenAway     = newExemption("key taken away", "an external writer removed the key during the call, or just after a handoff before it")
+	deletedDoor      = newExemption("deleted door", "a writer that is checking for readers blocks its client's other writers, even if an external writer has removed its key")
 	shortWait        = newExemption("short wait", "a wait of up to eight round trips may end before the call has found the lock held")
 	callersInTurn    = newExemption("callers in turn", "a client's callers of a semaphore take turns even if slots are free")
 	rewrittenCaller  = newExemption("rewritten caller", "a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
