@@ -105,6 +105,9 @@ func (v *evidence) resendAt(m Message) (at time.Time, backstop bool) {
 		return v.resendLoginAt(m)
 	case !h.overtaken.IsZero() && v.better:
 		wait := min(h.tolerance, max(m.Limit/4, 2*v.first.took()))
+		if v.termThen == 0 { // a new client can't tell whether the probes waited for an election
+			wait = min(wait, max(minTolerance, m.Sent.Add(usualStall).Sub(h.overtaken)))
+		}
 		return later(h.overtaken.Add(wait), m.Sent.Add(min(h.reach(), m.Limit/2))), false
 	case h.answer.sent.Before(m.Sent) && !h.quick():
 		// That probe may have waited for an election, so its latency says nothing about the message.

@@ -122,6 +122,14 @@ func TestRules(t *testing.T) {
 		{"slow writes but quick reads", 3, Request, timeout, func(s *scene) { s.delay = 8 * time.Second; quick(25 * ms)(s) }, 8 * time.Second, false},
 		{"request dropped", 3, Request, timeout, quick(25 * ms), backstop, false},
 		{"first request dropped by an election that has just ended", 3, Request, timeout, func(s *scene) { s.term = 0; quick(500 * ms)(s) }, time.Second, false},
+		{"first request on a partitioned leader: the probes waited for the election", 3, Request, timeout, func(s *scene) {
+			s.term = 0
+			s.probe(500*ms, 900*ms, 1, 2)
+		}, 1500 * ms, true},
+		{"first request in a slow cluster, on its slowest member", 3, Request, timeout, func(s *scene) {
+			s.term = 0
+			s.probe(500*ms, 200*ms, 1, 2)
+		}, time.Second, true},
 		{"request dropped by the only member", 1, Request, timeout, behindProxy(25*ms, 1, 1, 1), backstop, false},
 		{"request dropped twice", 3, Request, timeout, func(s *scene) { s.message.Backstopped = true; quick(25 * ms)(s) }, never, false},
 		{"no quorum, or packets dropped", 3, Request, timeout, func(s *scene) { s.round(25 * ms) }, never, false},
