@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
@@ -186,3 +187,6 @@ func (s *Set) Redial() {
 		}
 	}
 }
+
+// byReach orders routes from the nearest to the farthest. It requires the Set's mu.
+func byReach(a, b *Route) int { return cmp.Compare(a.reach(), b.reach()) }

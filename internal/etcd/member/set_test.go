@@ -106,3 +106,26 @@ func TestSpare_KeepsTheSpeedOfItsMember(t *testing.T) {
 		require.Equal(t, minOverdue, f.Overdue(Message{Limit: time.Minute}))
 	})
 }
+
+// When all connections are dead, the nearest member is the quickest to replace one.
+func TestSpare_NearestFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		distances := map[string]time.Duration{"a": 80 * ms, "b": ms, "c": 40 * ms, "d": 20 * ms, "e": 60 * ms}
+		f := newFixture(t, func(*Route) time.Duration { return time.Hour }, "a", "b", "c", "d", "e")
+		dialed := make(chan string, turns)
+		f.config.Dial = func(endpoint string, spare bool) (Connection, error) {
+			if spare {
+				dialed <- endpoint
+			}
+			return Connection{}, errors.New("down")
+		}
+		f.Responded()
+		for _, on := range f.Routes() {
+			f.Measure(on, distances[on.endpoint])
+		}
+		f.ask(time.Minute)
+		for _, want := range []string{"b", "d", "c", "e", "a"} {
+			require.Equal(t, want, <-dialed)
+		}
+	})
+}

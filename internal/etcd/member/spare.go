@@ -16,7 +16,8 @@ const turns = 6
 
 // awaitStall runs from the start of a round until any member responds or the probes time out. If
 // that takes longer than the stall, the client's connections may be dead, or waiting out TCP's
-// backoff after dropped packets. awaitStall then tries the routes in turn, half a stall apart.
+// backoff after dropped packets. awaitStall then tries the routes in turn, nearest first and half a
+// stall apart.
 func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 	end := began.Add(probeTimeout)
 	responded := func(within time.Duration) bool {
@@ -51,7 +52,8 @@ func (s *Set) tryAgain(turn int, next time.Duration) {
 	if len(silent) == 0 {
 		return
 	}
-	switch on := silent[turn%len(silent)]; {
+	slices.SortStableFunc(silent, byReach)
+	switch on := silent[(turn-1)%len(silent)]; {
 	case single:
 		s.startSpare(on, next)
 	case !on.spared && !fresh && turn+len(silent) <= turns:

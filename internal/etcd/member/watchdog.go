@@ -30,7 +30,7 @@ func (s *Set) Overdue(m Message) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if m.On == nil {
-		m.On = slices.MinFunc(s.routes, func(a, b *Route) int { return cmp.Compare(a.reach(), b.reach()) })
+		m.On = slices.MinFunc(s.routes, byReach)
 	}
 	return overdue(m, m.On.distance, delay)
 }
