@@ -33,6 +33,7 @@ var (
 var (
 	closedReader    = newExemption("closed reader", "a reader that Close ends leaves the key to Close; see TestRWLock_CloseEndsLastReader")
 	restoredOwnKey  = newExemption("restored own key", "a holder can't tell an older key of its client, which a restore brought back, from its own")
+	unseenElection  = newExemption("unseen election", "a deposed etcd leader acknowledges keepalives to no effect, and no client can tell while its successor is frozen")
 	resentRelease   = newExemption("resent release", "a release that may have been resent can't tell an external write from the effect of its other copy")
 	unnoticedReader = newExemption("unnoticed by a reader", "only the last reader releases the key, and the others may take a third of the TTL to notice that it is gone")
 )
@@ -45,6 +46,7 @@ var (
 	slotsInTurn    = newExemption("slots in turn", "waiters acquire free slots one at a time")
 	deafJanitor    = newExemption("deaf janitor", "only the janitor finds the leftover of a try-lock, and it backs off after lost responses")
 	crowdedJanitor = newExemption("crowded janitor", "the janitor skips a lock while its client is trying it, and a caller that can't wait for a round trip doesn't see the leftover either")
+	restoredWaiter = newExemption("restored waiter", "a client that hasn't noticed a restore keeps the lease of a waiter in the backup alive, and only its next sweep finds the key")
 	lateAfterClose = newExemption("late after Close", "a request that is stuck on a frozen member can create a key after Close")
 )
 
