@@ -45,7 +45,6 @@ var (
 	unnoticedLoss  = newExemption("unnoticed loss", "a client's goroutines wait for its holder, who hasn't noticed an external write yet")
 	slotsInTurn    = newExemption("slots in turn", "waiters acquire free slots one at a time")
 	deafJanitor    = newExemption("deaf janitor", "only the janitor finds the leftover of a try-lock, and it backs off after lost responses")
-	crowdedJanitor = newExemption("crowded janitor", "the janitor skips a lock while its client is trying it, and a caller that can't wait for a round trip doesn't see the leftover either")
 	restoredWaiter = newExemption("restored waiter", "a client that hasn't noticed a restore keeps the lease of a waiter in the backup alive, and only its next sweep finds the key")
 	lateAfterClose = newExemption("late after Close", "a request that is stuck on a frozen member can create a key after Close")
 )
