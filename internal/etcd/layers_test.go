@@ -49,7 +49,7 @@ func TestNoLocksBehindTheFacade(t *testing.T) {
 // documents.
 func TestSubpackagesImportOneWay(t *testing.T) {
 	layers := [][]string{
-		{"creds", "failure"}, {"member"}, {"retry"}, {"login"}, {"trust"}, {"dial"}, {"request"}, {"lease", "watch", "groupcommit"},
+		{"failure"}, {"creds", "member"}, {"retry"}, {"login"}, {"trust"}, {"dial"}, {"request"}, {"lease", "watch", "groupcommit"},
 	}
 	entries, err := os.ReadDir(".")
 	require.NoError(t, err)

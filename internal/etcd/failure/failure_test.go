@@ -60,3 +60,12 @@ func TestClassify_KnowsTheErrorsOfEtcd(t *testing.T) {
 		}
 	}
 }
+
+func TestError_Wrapped(t *testing.T) {
+	wrapped := fmt.Errorf("interceptor: %w", rpctypes.ErrGRPCLeaseNotFound)
+
+	err := Error(wrapped)
+	require.ErrorIs(t, err, rpctypes.ErrLeaseNotFound)
+	require.ErrorIs(t, err, wrapped)
+	require.EqualError(t, err, wrapped.Error())
+}
