@@ -2,6 +2,7 @@ package login
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -347,4 +348,18 @@ func TestIsDead_RejectedAtTheDeadline(t *testing.T) {
 			require.True(t, f.isDead(f.Known()))
 		}
 	})
+}
+
+// An interceptor may log its call options.
+func TestAttach_HidesTheAuthToken(t *testing.T) {
+	token := Token{option: bearerOf("secret")}
+	options := token.Attach()
+	creds := options[0].(grpc.PerRPCCredsCallOption).Creds
+	for _, verb := range []string{"%v", "%+v", "%#v", "%s"} {
+		require.NotContains(t, fmt.Sprintf(verb+verb, options, creds), "secret")
+	}
+
+	text, err := json.Marshal(options)
+	require.NoError(t, err)
+	require.NotContains(t, string(text), "secret")
 }
