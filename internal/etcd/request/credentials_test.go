@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -39,4 +41,23 @@ func TestClient_InterceptorWrapsErrors(t *testing.T) {
 		w.ExpireTokens()
 		require.NoError(t, work(c))
 	})
+}
+
+// After an outage in which only logins got no response, the client is back within a minute.
+func TestClient_SwallowedLogins(t *testing.T) {
+	for _, endpoints := range [][]string{{"a"}, all} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, all...)
+			w.enableAuth()
+			c := w.fromConfig(context.Background(), w.config(endpoints...))
+
+			w.loginTime.Store(int64(time.Hour))
+			w.ExpireTokens()
+			require.ErrorIs(t, work(c), locker.ErrNoAnswer)
+
+			w.loginTime.Store(0)
+			time.Sleep(time.Minute)
+			require.NoError(t, work(c))
+		})
+	}
 }
