@@ -72,6 +72,7 @@ func TestSettle(t *testing.T) {
 		clusters := map[string]*memetcd.Cluster{"a": e.newCluster(0xa), "b": e.newCluster(0xb)}
 		e.start("a", clusters["a"])
 		conn := e.newConn()
+		require.NoError(t, conn.read(time.Second)) // makes "a" the original cluster
 		settle := func(seconds int, names ...string) {
 			for name, cluster := range clusters {
 				switch runs := e.stop[name] != nil; {

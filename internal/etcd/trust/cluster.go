@@ -25,6 +25,7 @@ type clusterIdentity struct {
 	lastCheck time.Time  // when the most recent identity checks began
 
 	conflict  error         // wraps failure.ErrTwoClusters; nil if there is no conflict
+	original  uint64        // ID of the cluster that the client used before the conflict
 	sharedID  bool          // the two clusters share an ID, so the conflict is permanent
 	soleFor   time.Duration // how long only one cluster has been responding, as of countedTo
 	countedTo time.Time     // when soleFor was last updated or reset
@@ -59,6 +60,7 @@ func (ci *clusterIdentity) observe(id uint64, ttl time.Duration, h *history) (lo
 	default:
 		ci.conflict = fmt.Errorf("%w: %x and %x", failure.ErrTwoClusters, ci.id, id)
 		ci.soleFor, ci.countedTo = 0, time.Now()
+		ci.original = ci.id
 		lost = ci.conflict
 	}
 	ci.id, ci.lastSeen = id, time.Now()
@@ -85,8 +87,8 @@ func (c *Checker) Conflict() error {
 
 // Settle must be called about once a second during a [Checker.Conflict]. It keeps checking the
 // endpoints. Once only one cluster has responded for a whole TTL, the client accepts that cluster.
-// It assumes that an operator has replaced the other one with a backup, and by then all earlier
-// leases have expired. Settle returns false if the conflict is permanent.
+// By then, all earlier leases have expired. Unless it is the original cluster, the client assumes
+// that an operator has restored a backup. Settle returns false if the conflict is permanent.
 func (c *Checker) Settle() bool {
 	lost, permanent := c.cluster.settle(c.config.TTL, &c.history)
 	if permanent {
@@ -101,8 +103,8 @@ func (c *Checker) Settle() bool {
 }
 
 // settle updates how long only one cluster has been responding. Once that time exceeds ttl, settle
-// resolves the conflict and returns the error to pass to Config.OnDataLost. It does nothing if the
-// conflict is permanent.
+// resolves the conflict and returns the error to pass to Config.OnDataLost, if any. It does nothing
+// if the conflict is permanent.
 func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, permanent bool) {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
@@ -115,12 +117,18 @@ func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, pe
 		ci.soleFor += min(now.Sub(ci.countedTo), 2*checkInterval)
 	}
 	ci.countedTo = now
-	if ci.conflict != nil && ttl > 0 && ci.soleFor > ttl {
-		ci.conflict = nil
-		h.reset()
-		lost = fmt.Errorf("%w: only cluster %x is responding", failure.ErrRolledBack, ci.id)
+	if ci.conflict == nil || ttl <= 0 || ci.soleFor <= ttl {
+		return nil, false
 	}
-	return lost, false
+
+	ci.conflict = nil
+	if ci.id == ci.original {
+		// An endpoint has briefly led elsewhere. The history still applies, and would reveal a
+		// rollback.
+		return nil, false
+	}
+	h.reset()
+	return fmt.Errorf("%w: only cluster %x is responding", failure.ErrRolledBack, ci.id), false
 }
 
 // beginChecks reports whether identity checks may begin now, and records their start if so.

@@ -101,3 +101,28 @@ func TestSettle_SingleEndpointIsUnresponsive(t *testing.T) {
 		require.ErrorIs(t, c.Conflict(), failure.ErrTwoClusters)
 	})
 }
+
+// If the original cluster remains after a conflict, no data was lost unless its revision says so.
+func TestSettle_OriginalClusterRemains(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newChecker(t)
+		original := &pb.ResponseHeader{ClusterId: 0xa, RaftTerm: 2, Revision: 100}
+		stray := &pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 9, Revision: 900}
+		require.NoError(t, c.ObserveQuorum(c.Now(), original))
+		require.ErrorIs(t, c.ObserveQuorum(c.Now(), stray), failure.ErrTwoClusters)
+
+		for range 2 * ttl / checkInterval {
+			c.Observe(original)
+			time.Sleep(checkInterval)
+			c.Settle()
+		}
+		require.NoError(t, c.Observe(original))
+		require.Len(t, c.lost, 1)
+		require.ErrorIs(t, c.lost[0], failure.ErrTwoClusters)
+
+		original.Revision = 50
+		require.NoError(t, c.ObserveQuorum(c.Now(), original))
+		require.Len(t, c.lost, 2)
+		require.ErrorIs(t, c.lost[1], failure.ErrRolledBack)
+	})
+}
