@@ -80,6 +80,7 @@ func TestRules(t *testing.T) {
 	const timeout, backstop = 5 * time.Second, (5*time.Second + minOverdue) / 2
 	hung := func(sent time.Duration) func(*scene) { return func(s *scene) { s.probe(sent, ms, 1, 2) } }
 	quick := func(sent time.Duration) func(*scene) { return func(s *scene) { s.probe(sent, ms, 0, 1, 2) } }
+	inState := func(state connectivity.State) func(*scene) { return func(s *scene) { s.routes[0].state = state } }
 	election := func(sent time.Duration, term uint64) func(*scene) {
 		return func(s *scene) {
 			s.round(sent)
@@ -108,6 +109,10 @@ func TestRules(t *testing.T) {
 		{"member frozen or partitioned", 3, Request, timeout, hung(25 * ms), 126 * ms, true},
 		{"member frozen, short deadline", 3, Request, 60 * ms, hung(25 * ms), 41 * ms, true},
 		{"member frozen in a slow cluster", 3, Request, timeout, func(s *scene) { s.delay = time.Second; s.probe(time.Second, 250*ms, 1, 2) }, 2250 * ms, true},
+		{"member reconnecting or draining", 3, Request, timeout, inState(connectivity.Connecting), 100 * ms, true},
+		{"member reconnecting, short deadline", 3, Request, 200 * ms, inState(connectivity.Connecting), 50 * ms, true},
+		{"member down, and gRPC waits for it", 3, Request, timeout, inState(connectivity.TransientFailure), 100 * ms, true},
+		{"only member reconnecting", 1, Request, timeout, inState(connectivity.Connecting), never, false},
 		{"member far away", 3, Request, timeout, func(s *scene) { s.routes[0].distance = 300 * ms; s.probe(25*ms, ms, 1, 2) }, 600 * ms, true},
 		{"member slower than the others within the tolerance", 3, Request, timeout, func(s *scene) {
 			s.probe(25*ms, ms, 1, 2)
@@ -168,6 +173,7 @@ func TestRules(t *testing.T) {
 		}, 8 * time.Second, false},
 		{"login: burst in which the etcd leader responds first", 3, Login, timeout, func(s *scene) { s.probe(250*ms, 300*ms, 1) }, 2550 * ms, true},
 		{"login: member frozen", 3, Login, timeout, hung(250 * ms), 1250 * ms, true},
+		{"login: member reconnecting or draining", 3, Login, timeout, inState(connectivity.Connecting), time.Second, true},
 		{"login: member frozen, 5 s TTL", 3, Login, timeout / 2, hung(250 * ms), 875 * ms, true},
 		{"login: election, before a quick probe", 3, Login, timeout, election(250*ms, 0), 20 * time.Second, false},
 		{"login: election that other readers hide", 3, Login, timeout, func(s *scene) {
