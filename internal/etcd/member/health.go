@@ -19,6 +19,10 @@ const (
 	// readmitAfter is how many timely responses in a row a bad member needs to be used again.
 	readmitAfter = 3
 
+	// directAfter is how many more responses in a row from one member show that a route is no proxy
+	// after all. A proxy that picks one of two members at random does that one time in 4,096.
+	directAfter = 12
+
 	// minRecheck and maxRecheck bound the time between probes of a member that the client avoids.
 	minRecheck = 5 * time.Second
 	maxRecheck = time.Minute
@@ -39,7 +43,9 @@ type health struct {
 	strikes  int       // how many timely responses the member needs to be used again
 	badSince time.Time // when strikes became positive
 
-	proxy   bool      // different members have responded on this route
+	proxy   bool      // different members have recently responded on one connection
+	member  uint64    // the member that last responded on the current connection, or 0
+	repeats int       // how many times in a row it has responded again
 	partial time.Time // since when some probes have had a response while others have not, or zero
 }
 
@@ -131,7 +137,7 @@ func (h health) afterProbe() health {
 // afterAnswer returns the health after the route has responded to a probe. A member that is
 // slightly late once needs only one timely response, because a single lost packet can cause that.
 func (h health) afterAnswer(a answer) health {
-	h.proxy = h.proxy || a.Member != 0 && h.answer.Member != 0 && a.Member != h.answer.Member
+	h = h.afterMember(a.Member)
 	if h.pending > 1 && h.partial.IsZero() {
 		h.partial = a.arrived
 	}
@@ -152,6 +158,25 @@ func (h health) afterAnswer(a answer) health {
 	}
 	h.speed = h.speed.afterProbe(a.took())
 	h.answer, h.asked, h.overtaken = a, time.Time{}, time.Time{}
+	return h
+}
+
+// afterMember returns the health after the member with the given ID has responded on the route. A
+// new ID suggests a proxy, but an operator may also have replaced the member behind a connection
+// that stayed open.
+func (h health) afterMember(id uint64) health {
+	if id == 0 { // a denial names no member
+		return h
+	}
+
+	if h.member != 0 && id != h.member {
+		h.proxy = true
+		h.repeats = 0
+	} else {
+		h.repeats++
+		h.proxy = h.proxy && h.repeats < directAfter
+	}
+	h.member = id
 	return h
 }
 

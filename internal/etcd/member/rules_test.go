@@ -158,6 +158,13 @@ func TestRules(t *testing.T) {
 		}, 25 * ms, false},
 		{"proxy whose probes miss the frozen member", 1, Request, timeout, behindProxy(25*ms, 1, 2, 1), 125 * ms, false},
 		{"proxy, second resend", 1, Request, timeout, func(s *scene) { s.message.Resends = 1; behindProxy(25*ms, 1, 2, 1)(s) }, 225 * ms, false},
+		{"member was replaced behind a connection that stayed open", 1, Request, timeout, func(s *scene) {
+			behindProxy(-time.Hour, 1, 1, 1)(s)
+			for age := 4 * time.Minute; age > 0; age -= time.Minute {
+				behindProxy(-age, 2, 2, 2)(s)
+			}
+			behindProxy(25*ms, 2, 2, 2)(s)
+		}, backstop, false},
 		{"one endpoint, probes denied", 1, Request, timeout, behindProxy(25*ms, 0, 0, 0), 125 * ms, false},
 
 		{"follower cannot forward a lookup", 3, Lookup, timeout, quick(25 * ms), 125 * ms, false},
