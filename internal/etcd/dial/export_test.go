@@ -4,7 +4,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-var WithoutBlock = withoutBlock
+var (
+	WithoutBlock = withoutBlock
+	CanceledDial = canceledDial
+)
 
 func ConfigOf[Client any](etcd *Client) *clientv3.Config { return configOf(etcd) }
 

@@ -20,6 +20,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
@@ -171,11 +172,19 @@ func TestWithoutBlock(t *testing.T) {
 		"all of them":           {[]grpc.DialOption{block, agent, returnError, invalid}, []grpc.DialOption{agent, invalid}},
 	} {
 		before := slices.Clone(c.options)
-		rest, found := dial.WithoutBlock(c.options)
+		rest, found := dial.WithoutBlock(c.options, dial.CanceledDial)
 		require.True(t, slices.Equal(c.want, rest), what)
 		require.Equal(t, len(c.want) < len(c.options), found, what)
 		require.True(t, slices.Equal(before, c.options), "%s: the caller's options were modified", what)
 	}
+}
+
+func TestWithoutBlock_EveryCanceledDialFails(t *testing.T) {
+	options := []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(nil))}
+
+	rest, found := dial.WithoutBlock(options, func(...grpc.DialOption) error { return context.Canceled })
+	require.True(t, slices.Equal(options, rest))
+	require.False(t, found)
 }
 
 // clientv3 decides by the first endpoint whether all of its connections use TLS. A connection to a
