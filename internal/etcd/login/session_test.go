@@ -363,3 +363,23 @@ func TestAttach_HidesTheAuthToken(t *testing.T) {
 	require.NoError(t, err)
 	require.NotContains(t, string(text), "secret")
 }
+
+// Without a password, rejections are transient until there has been nothing else for a while.
+func TestCheck_WithoutALogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := NewSession(Config{})
+		retried := func(err error) bool { return failure.Classify(s.Check(nil, nil, err)).Transient }
+		require.False(t, retried(rpctypes.ErrGRPCUserEmpty))
+
+		for range 2 * maxRejections {
+			require.True(t, retried(rpctypes.ErrGRPCAuthOldRevision), "one role change hits many requests")
+		}
+		require.NoError(t, s.Check(nil, nil, nil))
+
+		for range maxRejections - 1 {
+			require.True(t, retried(rpctypes.ErrGRPCInvalidAuthToken))
+			time.Sleep(time.Second)
+		}
+		require.False(t, retried(rpctypes.ErrGRPCInvalidAuthToken))
+	})
+}

@@ -3,14 +3,20 @@ package request_test
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker"
 )
@@ -58,6 +64,67 @@ func TestClient_SwallowedLogins(t *testing.T) {
 			w.loginTime.Store(0)
 			time.Sleep(time.Minute)
 			require.NoError(t, work(c))
+		})
+	}
+}
+
+// setJWT sets the Token field of a configuration or an etcd client, or skips the test if this
+// version of clientv3 has none.
+func setJWT[T clientv3.Client | clientv3.Config](t *testing.T, owner *T, jwt string) {
+	field := reflect.ValueOf(owner).Elem().FieldByName("Token")
+	if !field.IsValid() {
+		t.Skip("clientv3 accepts a JWT only since 3.7")
+	}
+	field.SetString(jwt)
+}
+
+// The client retries whatever clientv3 retries. To both, a client that etcd knows by its certificate
+// is simply one without a password.
+func TestClient_RetriesLikeClientv3(t *testing.T) {
+	rejections := []error{
+		rpctypes.ErrGRPCAuthOldRevision,
+		rpctypes.ErrGRPCInvalidAuthToken,
+		rpctypes.ErrGRPCUserEmpty,
+		rpctypes.ErrGRPCPermissionDenied,
+		rpctypes.ErrGRPCNoLeader,
+		status.Error(codes.Unavailable, "there is no connection available"),
+		status.Error(codes.Canceled, "by a proxy"),
+		status.Error(codes.DeadlineExceeded, "in a proxy"),
+	}
+	for _, credential := range []string{"none", "password", "JWT"} {
+		t.Run(credential, func(t *testing.T) {
+			eachWay(t, func(t *testing.T, w *world, create way) {
+				var next atomic.Pointer[error]
+				config := intercepted(w.config(all...), func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+					if err := next.Swap(nil); err != nil {
+						return *err
+					}
+					return invoke(ctx, method, req, reply, cc, opts...)
+				})
+				if credential == "password" {
+					w.enableAuth()
+				} else {
+					config.Username, config.Password = "", ""
+				}
+				if credential == "JWT" {
+					setJWT(t, &config, "jwt")
+				}
+				etcd, err := clientv3.New(config)
+				require.NoError(t, err)
+				defer etcd.Close()
+				c, _ := create(w, context.Background(), config)
+				require.NoError(t, c.Lock("held", "value", nil).Err)
+
+				for _, rejection := range rejections {
+					synctest.Wait()
+					next.Store(&rejection)
+					_, want := etcd.Get(t.Context(), "held")
+
+					next.Store(&rejection)
+					_, got := c.Get("held")
+					assert.ErrorIs(t, got, want, "after %v", rejection)
+				}
+			})
 		})
 	}
 }
