@@ -1,10 +1,8 @@
 package dial
 
 import (
-	"context"
 	"reflect"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/credentials"
 )
@@ -34,19 +32,42 @@ func configOf[Client any](etcd *Client) *clientv3.Config {
 	return nil
 }
 
-// authTokenOf returns an etcd client's current auth token. That is private too, so the result is ""
-// if a version of clientv3 stores it differently.
-func authTokenOf(etcd *clientv3.Client) string {
-	private := reflect.ValueOf(etcd).Elem().FieldByName("authTokenBundle")
-	if !private.IsValid() {
-		return ""
-	}
-	bundle, ok := reflect.NewAt(private.Type(), private.Addr().UnsafePointer()).Elem().Interface().(interface {
+// bundleOf returns the credentials that attach an etcd client's current auth token. It returns nil
+// if the client has none, or if a version of clientv3 stores them differently.
+func bundleOf(etcd *clientv3.Client) credentials.PerRPCCredentials {
+	type bundle interface {
 		PerRPCCredentials() credentials.PerRPCCredentials
-	})
-	if !ok {
-		return ""
 	}
-	metadata, _ := bundle.PerRPCCredentials().GetRequestMetadata(context.Background()) // empty after an error
-	return metadata[rpctypes.TokenFieldNameGRPC]
+	b, _ := privateField[bundle](reflect.ValueOf(etcd).Elem(), "authTokenBundle")
+	if b == nil {
+		return nil
+	}
+	return b.PerRPCCredentials()
+}
+
+// transportOf returns the transport credentials of a connection, which decide whether it uses TLS.
+// It reports false if a version of gRPC stores them differently.
+//
+// Nothing else tells: clientv3 chooses them by the first endpoint that it is created with, and
+// keeps no trace of that after Sync or SetEndpoints.
+func transportOf[Conn any](cc *Conn) (credentials.TransportCredentials, bool) {
+	return privateField[credentials.TransportCredentials](reflect.ValueOf(cc).Elem(), "dopts", "copts", "TransportCredentials")
+}
+
+// privateField follows a path of field names from an addressable struct. It reports false unless
+// that leads to a field whose type is assignable to T.
+func privateField[T any](v reflect.Value, path ...string) (value T, ok bool) {
+	for _, name := range path {
+		if v.Kind() != reflect.Struct {
+			return value, false
+		}
+		v = v.FieldByName(name)
+	}
+	if !v.IsValid() || !v.Type().AssignableTo(reflect.TypeFor[T]()) {
+		return value, false
+	}
+
+	readable := reflect.NewAt(v.Type(), v.Addr().UnsafePointer()).Elem()
+	value, _ = readable.Interface().(T) // fails only for a nil interface
+	return value, true
 }

@@ -4,9 +4,11 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -26,6 +28,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 	"github.com/PumpkinSeed/locker/internal/etcd/retry"
+	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
@@ -94,6 +97,48 @@ func TestConfigOf_StoredDifferently(t *testing.T) {
 	require.Nil(t, dial.ConfigOf(&struct{ cfg *clientv3.Config }{cfg: &clientv3.Config{}}))
 	require.Nil(t, dial.ConfigOf(&struct{ cfg similar }{cfg: similar{}}))
 	require.Nil(t, dial.ConfigOf(&struct{}{}))
+}
+
+// If this test fails with a new version of gRPC, the consequence is the same as for TestConfigOf.
+func TestTransportOf(t *testing.T) {
+	require.True(t, dial.ReadsTransport(new(grpc.ClientConn)), "gRPC hides its transport credentials")
+
+	type options struct {
+		copts struct{ TransportCredentials string }
+	}
+	require.False(t, dial.ReadsTransport(&struct{}{}))
+	require.False(t, dial.ReadsTransport(&struct{ dopts *options }{dopts: nil}))
+	require.False(t, dial.ReadsTransport(&struct{ dopts options }{dopts: options{copts: struct{ TransportCredentials string }{}}}))
+}
+
+// locker opens its own connections, so it has to do for each setting what clientv3 would do. If a
+// new version of clientv3 has another field, decide what newOpener does with it, and add it here.
+func TestConfig_EveryFieldIsConsidered(t *testing.T) {
+	considered := map[string]string{
+		"Endpoints":             "one for each connection",
+		"AutoSyncInterval":      "request.Conn does it, or follows the program's etcd client",
+		"DialTimeout":           "limits the first login, and the wait for WithBlock",
+		"DialKeepAliveTime":     "passed on",
+		"DialKeepAliveTimeout":  "passed on",
+		"PermitWithoutStream":   "turned off",
+		"MaxCallSendMsgSize":    "applies only to clientv3's own methods",
+		"MaxCallRecvMsgSize":    "applies only to clientv3's own methods",
+		"TLS":                   "becomes the transport credentials",
+		"Username":              "login.Session logs in",
+		"Password":              "login.Session logs in",
+		"Token":                 "passed on, or shared with the program's etcd client",
+		"RejectOldCluster":      "checked once, by clientv3",
+		"DialOptions":           "passed on, except for WithBlock",
+		"Context":               "becomes Source.Ctx; the connections outlive it, to release the locks",
+		"Logger":                "passed on",
+		"LogConfig":             "built once for all connections",
+		"MaxUnaryRetries":       "package retry tries until the deadline instead",
+		"BackoffWaitBetween":    "package retry has its own backoff",
+		"BackoffJitterFraction": "package retry has its own backoff",
+	}
+	for field := range reflect.TypeFor[clientv3.Config]().Fields() {
+		assert.NotEmpty(t, considered[field.Name], "what should locker do with Config.%s?", field.Name)
+	}
 }
 
 // Without the configuration, a Conn shares the etcd client's connection and its logins.
@@ -188,7 +233,8 @@ func TestWithoutBlock_EveryCanceledDialFails(t *testing.T) {
 }
 
 // clientv3 decides by the first endpoint whether all of its connections use TLS. A connection to a
-// single endpoint must do the same, or a password could be sent in plain text.
+// single endpoint must do the same, even after that endpoint has replaced the first, or a password
+// could be sent in plain text.
 func TestDial_MixedSchemes(t *testing.T) {
 	forms := []string{"host:2379", "http://host:2379", "https://host:2379", "HTTPS://host:2379/", "unix-host:2379", "unix:///socket", "unixs:///socket"}
 	// usesTLS reports whether the connection that the connect function opens begins with a TLS
@@ -218,20 +264,81 @@ func TestDial_MixedSchemes(t *testing.T) {
 			want, _ := usesTLS(t, []string{first}, secure, plain)
 			for _, second := range forms {
 				_, wantAddress := usesTLS(t, []string{second}, secure, plain)
-				got, address := usesTLS(t, []string{first, second}, secure, func(t *testing.T, config clientv3.Config) {
-					source, err := dial.FromConfig(t.Context(), config)
-					require.NoError(t, err)
-					connection, err := source.Dial(second, false)
-					require.NoError(t, err)
-					t.Cleanup(func() { connection.Close() })
-					connection.GRPC.Connect()
-				})
-				what := fmt.Sprintf("%s after %s, Config.TLS set: %t", second, first, secure != nil)
-				if got != want {
-					t.Errorf("%s: uses TLS: %t, want %t", what, got, want)
+				for name, newSource := range sources {
+					got, address := usesTLS(t, []string{first, second}, secure, func(t *testing.T, config clientv3.Config) {
+						connection, err := newSource(t, config).Dial(second, true)
+						require.NoError(t, err)
+						t.Cleanup(func() { connection.Close() })
+						connection.GRPC.Connect()
+					})
+					what := fmt.Sprintf("%s: %s after %s, Config.TLS set: %t", name, second, first, secure != nil)
+					assert.Equal(t, want, got, "uses TLS: %s", what)
+					assert.Equal(t, wantAddress, address, what)
 				}
-				assert.Equal(t, wantAddress, address, what)
 			}
 		}
+	}
+}
+
+// sources are the ways to get a Source for a configuration. None of them calls its dialer.
+var sources = map[string]func(*testing.T, clientv3.Config) *dial.Source{
+	"FromConfig": func(t *testing.T, config clientv3.Config) *dial.Source {
+		source, err := dial.FromConfig(t.Context(), config)
+		require.NoError(t, err)
+		return source
+	},
+	"FromClient after SetEndpoints": func(t *testing.T, config clientv3.Config) *dial.Source {
+		etcd := newIdleClient(t, config)
+		etcd.SetEndpoints(config.Endpoints[1:]...)
+		return dial.FromClient(etcd)
+	},
+}
+
+// newIdleClient returns an etcd client that never connects, although its configuration can.
+func newIdleClient(t *testing.T, config clientv3.Config) *clientv3.Client {
+	config.DialOptions = append(config.DialOptions, grpc.EmptyDialOption{})
+	last := &config.DialOptions[len(config.DialOptions)-1]
+	*last = grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.ErrUnsupported })
+	etcd := newClient(t, config)
+
+	*last = grpc.EmptyDialOption{} // the etcd client's configuration shares the slice
+	return etcd
+}
+
+// A program may reuse its tls.Config for another server, because clientv3 has made a copy.
+func TestDial_TLSConfigChangesLater(t *testing.T) {
+	for name, newSource := range sources {
+		synctest.Test(t, func(t *testing.T) {
+			ca, listener := certs.NewAuthority(t), bufconn.Listen(1<<16)
+			cluster := memetcd.New(memetcd.Config{})
+			t.Cleanup(cluster.Close)
+			server := &tls.Config{Certificates: []tls.Certificate{ca.Issue(t, "etcd", "b")}}
+			t.Cleanup(cluster.Leader().Serve(listener, grpc.Creds(credentials.NewTLS(server))))
+			config := configWith(t, []string{"a", "b"}, func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })
+			config.TLS = &tls.Config{RootCAs: ca.Pool()}
+			source := newSource(t, config)
+
+			config.TLS.ServerName = "database"
+			connection, err := source.Dial("b", true)
+			require.NoError(t, err, name)
+			defer connection.Close()
+			_, err = connection.Lease.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 10})
+			require.NoError(t, err, name)
+		})
+	}
+}
+
+// etcd closes a connection that keeps pinging while it has no stream.
+func TestDial_IdleConnectionsDontPing(t *testing.T) {
+	for name, newSource := range sources {
+		synctest.Test(t, func(t *testing.T) {
+			_, config, dials := serve(t, "a", "b", "c")
+			config.DialKeepAliveTime = 10 * time.Second
+			config.PermitWithoutStream = true
+			conn := newConn(t, newSource(t, config), slog.DiscardHandler)
+
+			time.Sleep(10 * time.Minute)
+			assert.EqualValues(t, len(conn.Routes()), dials.Load(), name)
+		})
 	}
 }

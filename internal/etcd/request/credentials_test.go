@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
@@ -127,4 +128,31 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The client picks up a JWT that the program has replaced, once etcd has rejected its keepalive
+// stream with the old one.
+func TestNewFromClient_ReplacedJWT(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, all...)
+		w.enableAuth()
+		issue := func() string {
+			resp, err := w.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+			require.NoError(t, err)
+			return resp.Token
+		}
+		config := blocking(w.config(all...))
+		config.Username, config.Password = "", ""
+		setJWT(t, &config, issue())
+		c, etcd := w.fromClient(context.Background(), config)
+		survives := w.hold(c)
+		survives()
+
+		synctest.Wait()
+		w.ExpireTokens()
+		setJWT(t, etcd, issue())
+		work(c) // orders that assignment before the client's next stream
+		survives()
+		require.NoError(t, work(c))
+	})
 }

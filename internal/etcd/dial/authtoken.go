@@ -1,0 +1,89 @@
+package dial
+
+import (
+	"context"
+	"reflect"
+	"sync/atomic"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+)
+
+// A sharedAuthToken is the auth token of a program's etcd client, or a newer one that the etcd
+// client doesn't use yet. It is safe for concurrent use.
+type sharedAuthToken struct {
+	bundle credentials.PerRPCCredentials // see [bundleOf]
+	newer  atomic.Pointer[replacement]
+}
+
+// A replacement applies for as long as the etcd client keeps the old auth token.
+type replacement struct{ old, new string }
+
+// current returns the newest auth token, or "" if there is none.
+func (t *sharedAuthToken) current() string {
+	own := authTokenIn(t.bundle)
+	if r := t.newer.Load(); r != nil && r.old == own {
+		return r.new
+	}
+	return own
+}
+
+// replace records an auth token that is newer than the etcd client's.
+func (t *sharedAuthToken) replace(authToken string) {
+	t.newer.Store(&replacement{old: authTokenIn(t.bundle), new: authToken})
+}
+
+func (t *sharedAuthToken) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	authToken := t.current()
+	if authToken == "" {
+		return nil, nil
+	}
+	return map[string]string{rpctypes.TokenFieldNameGRPC: authToken}, nil
+}
+
+func (*sharedAuthToken) RequireTransportSecurity() bool { return false }
+
+// authTokenIn returns the auth token in a result of [bundleOf], or "" if there is none.
+func authTokenIn(bundle credentials.PerRPCCredentials) string {
+	if bundle == nil {
+		return ""
+	}
+	metadata, _ := bundle.GetRequestMetadata(context.Background()) // empty after an error
+	return metadata[rpctypes.TokenFieldNameGRPC]
+}
+
+// withAuthTokenOf returns the options that make a connection send the auth token, if any, of an
+// etcd client that has no password. That is usually a JWT that the program has given it.
+func withAuthTokenOf(etcd *clientv3.Client) []grpc.DialOption {
+	shared := &sharedAuthToken{bundle: bundleOf(etcd)}
+	jwt := jwtOf(etcd)
+	if shared.bundle == nil && *jwt == "" {
+		return nil
+	}
+
+	// The program may replace the JWT, and nothing guards that field. Like clientv3, read it at the
+	// start and for each stream, rather than for each request.
+	readJWT := func() {
+		if *jwt != "" {
+			shared.replace(*jwt)
+		}
+	}
+	readJWT()
+	onStream := func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+		readJWT()
+		return open(ctx, desc, cc, method, opts...)
+	}
+	return []grpc.DialOption{grpc.WithPerRPCCredentials(shared), grpc.WithChainStreamInterceptor(onStream)}
+}
+
+// jwtOf returns the Token field of an etcd client or a configuration. clientv3 has no such field
+// before 3.7, so the result then points to an unused, empty string.
+func jwtOf[T clientv3.Client | clientv3.Config](owner *T) *string {
+	field := reflect.ValueOf(owner).Elem().FieldByName("Token")
+	if !field.IsValid() {
+		return new(string)
+	}
+	return field.Addr().Interface().(*string)
+}

@@ -1,0 +1,107 @@
+package dial
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/member"
+)
+
+// An opener connects to single endpoints, each through a new etcd client. That client has no
+// password, and neither sends nor repeats any request of its own accord.
+type opener struct {
+	config clientv3.Config
+}
+
+// newOpener returns an opener whose connections have the given transport credentials, whatever the
+// scheme of their endpoint, unless the configuration's dial options set others.
+func newOpener(config clientv3.Config, transport credentials.TransportCredentials) *opener {
+	config.TLS = nil
+	config.DialOptions = append([]grpc.DialOption{grpc.WithTransportCredentials(transport)}, config.DialOptions...)
+
+	config.Context = nil
+	config.Username, config.Password = "", ""
+	config.DialTimeout = 0
+	config.AutoSyncInterval = 0
+	config.RejectOldCluster = false
+	config.MaxUnaryRetries = 1 // counts the first attempt
+
+	// Most connections have no stream, and etcd closes such a connection if it pings.
+	config.PermitWithoutStream = false
+	return &opener{config}
+}
+
+// open starts to connect to an endpoint.
+func (o *opener) open(endpoint string) (member.Connection, error) {
+	config := o.config
+	config.Endpoints = []string{endpoint}
+
+	etcd, err := clientv3.New(config)
+	if err != nil {
+		return member.Connection{}, err
+	}
+	return connectionOf(etcd.ActiveConnection(), etcd.Close), nil
+}
+
+func connectionOf(cc *grpc.ClientConn, close func() error) member.Connection {
+	return member.Connection{
+		KV: pb.NewKVClient(cc), Lease: pb.NewLeaseClient(cc), Watch: pb.NewWatchClient(cc), Auth: pb.NewAuthClient(cc), Cluster: pb.NewClusterClient(cc),
+		GRPC: cc, Close: close,
+	}
+}
+
+// transportFor returns the transport credentials that clientv3 would choose for a configuration.
+// The first endpoint decides for all of them.
+func transportFor(config clientv3.Config) credentials.TransportCredentials {
+	first := strings.ToLower(config.Endpoints[0])
+	required := strings.HasPrefix(first, "https://") || strings.HasPrefix(first, "unixs:")
+	configured := config.TLS != nil && !strings.HasPrefix(first, "http://")
+	if required || configured {
+		return credentials.NewTLS(config.TLS) // makes a copy, so later changes have no effect
+	}
+	return insecure.NewCredentials()
+}
+
+// withoutBlock removes grpc.WithBlock and the options that imply it, which would make a connection
+// to a member that is down hold up all others. It reports whether there were any. Options are
+// opaque, so it passes them to a function such as [canceledDial], which fails only if they block.
+func withoutBlock(options []grpc.DialOption, try func(...grpc.DialOption) error) (rest []grpc.DialOption, found bool) {
+	if len(options) == 0 || try(options...) == nil {
+		return options, false
+	}
+	if try() != nil {
+		// This version of gRPC rejects every canceled dial, so all options would seem to block,
+		// including the one that turns on TLS.
+		return options, false
+	}
+
+	rest = slices.DeleteFunc(slices.Clone(options), func(option grpc.DialOption) bool {
+		err := try(option)
+		return err != nil && strings.Contains(err.Error(), context.Canceled.Error())
+	})
+	return rest, len(rest) < len(options)
+}
+
+// canceledDial returns the error of a dial whose context is already canceled.
+func canceledDial(options ...grpc.DialOption) error {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel()
+	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
+	nowhere := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.ErrUnsupported })
+	options = slices.Concat([]grpc.DialOption{plaintext}, options, []grpc.DialOption{nowhere})
+
+	cc, err := grpc.DialContext(ctx, "passthrough:///none", options...) //lint:ignore SA1019 clientv3 before 3.7 uses it
+	if err == nil {
+		cc.Close()
+	}
+	return err
+}
