@@ -88,6 +88,9 @@ func (s *Session) respondsWithoutToken() bool {
 	syncutil.ForEach(routes, len(routes), func(on *member.Route) {
 		s.config.Members.Sent()
 		_, err := on.Auth.Authenticate(ctx, &pb.AuthenticateRequest{}, grpc.WaitForReady(true))
+		if failure.WrongEndpoint(err) {
+			return
+		}
 		if err == nil || ctx.Err() == nil && !failure.Classify(failure.Error(err)).Transient {
 			responded.Store(true)
 			cancel()

@@ -4,6 +4,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc/connectivity"
+
+	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 )
 
 const (
@@ -26,6 +28,10 @@ const (
 	// minRecheck and maxRecheck bound the time between probes of a member that the client avoids.
 	minRecheck = 5 * time.Second
 	maxRecheck = time.Minute
+
+	// rejectedRecheck replaces those for an endpoint that rejects probes, which can go on for days.
+	// If the client needs the endpoint sooner, an overdue message has it probed.
+	rejectedRecheck = 5 * time.Minute
 )
 
 // A health is what the client knows about one [Route].
@@ -39,6 +45,9 @@ type health struct {
 	overtaken time.Time     // when another member responded to that round or a later one, or zero
 	tolerance time.Duration // counted from overtaken
 	answer    answer        // the most recent
+
+	rejection  error     // from a learner or a proxy; nil after a response or a reconnection
+	rejectedAt time.Time // when a probe got that error
 
 	strikes  int       // how many timely responses the member needs to be used again
 	badSince time.Time // when strikes became positive
@@ -138,6 +147,7 @@ func (h health) afterProbe() health {
 // slightly late once needs only one timely response, because a single lost packet can cause that.
 func (h health) afterAnswer(a answer) health {
 	h = h.afterMember(a.Member)
+	h.rejection = nil
 	if h.pending > 1 && h.partial.IsZero() {
 		h.partial = a.arrived
 	}
@@ -159,6 +169,23 @@ func (h health) afterAnswer(a answer) health {
 	h.speed = h.speed.afterProbe(a.took())
 	h.answer, h.asked, h.overtaken = a, time.Time{}, time.Time{}
 	return h
+}
+
+// afterRejection returns the health after a probe has failed with a [failure.WrongEndpoint] error.
+// The route stays silent, so the client avoids it as soon as another responds.
+func (h health) afterRejection(err error, now time.Time) health {
+	if h.asked.IsZero() {
+		return h // a proxy has passed another probe of this round to a member that responded
+	}
+	h.rejection = err
+	h.rejectedAt = now
+	return h
+}
+
+// justRejected reports whether the route sits out a round. While no member responds, every waiting
+// message asks for one, and only this keeps them from flooding a route whose probes end at once.
+func (h *health) justRejected(now time.Time) bool {
+	return h.rejection != nil && now.Sub(h.rejectedAt) < failure.MaxBackoff
 }
 
 // afterMember returns the health after the member with the given ID has responded on the route. A
@@ -216,6 +243,8 @@ func stall(limit, gap time.Duration) time.Duration {
 func (h *health) recheckDue(lastRound, now time.Time) bool {
 	since := lastRound
 	switch {
+	case h.rejection != nil:
+		return now.Sub(lastRound) >= rejectedRecheck
 	case h.rank() != silent && h.rank() != recovering:
 		return h.rank() == healthy && h.latency == 0 && h.passed > 0
 	case h.strikes == readmitAfter:
@@ -229,6 +258,9 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 // spareDue reports whether it is time to find out whether a member that stays silent is at fault,
 // or just the connection to it. That is so once, at the first recheck after it has turned bad.
 func (h *health) spareDue(now time.Time) bool {
+	if h.rejection != nil {
+		return false // the connection works
+	}
 	late := h.lateBy(now)
 	return h.rank() == silent && late >= usualStall && late < usualStall+minRecheck
 }

@@ -28,6 +28,9 @@ func (s *Set) ask(limit time.Duration) (wait time.Duration) {
 		return wait
 	}
 	for _, on := range s.routes {
+		if on.justRejected(now) {
+			continue
+		}
 		for range on.probesDue(len(s.routes) == 1, best) {
 			s.startProbe(on, now, false)
 		}
@@ -44,12 +47,15 @@ func (s *Set) startProbe(on *Route, now time.Time, requireLeader bool) {
 	s.config.Tasks.Go(func() {
 		ctx, cancel := context.WithTimeout(on.life, probeTimeout)
 		defer cancel()
-		a, ok := s.probe(ctx, on, now, requireLeader)
+		a, err := s.probe(ctx, on, now, requireLeader)
 		delay := s.Delay()
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if ok && !on.retired {
+		if err == nil && !on.retired {
 			s.record(on, a, delay)
+		}
+		if failure.WrongEndpoint(err) {
+			on.health = on.afterRejection(err, time.Now())
 		}
 		on.health = on.afterProbe()
 		s.notify()
@@ -68,14 +74,15 @@ func (s *Set) record(on *Route, a answer, delay time.Duration) {
 	}
 }
 
-// probe retries a probe until a member responds or ctx is done, and reports which it was. A denial
-// counts as a response, because etcd checks permissions and auth tokens only after it has confirmed
-// quorum and caught up.
+// probe retries a probe until a member responds. It fails if ctx is done first, or with a
+// [failure.WrongEndpoint] error. A denial counts as a response, because etcd checks permissions and
+// auth tokens only after it has confirmed quorum and caught up.
 //
 // Without an etcd leader, a probe waits inside etcd, which costs less than polling and reveals the
 // end of an election immediately. If requireLeader is true, the first attempt is rejected instead,
 // so that a request that times out can name the cause.
-func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeader bool) (a answer, ok bool) {
+func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeader bool) (answer, error) {
+	var a answer
 	for backoff := failure.MinBackoff; ctx.Err() == nil; backoff = min(2*backoff, failure.MaxBackoff) {
 		attempt := ctx
 		if requireLeader && backoff == failure.MinBackoff {
@@ -84,10 +91,12 @@ func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeade
 		s.Sent()
 		reply, err := s.config.Probe(attempt, on)
 		switch err = failure.Error(err); {
+		case failure.WrongEndpoint(err): // a retry would be rejected too
+			return a, err
 		case err == nil, ctx.Err() == nil && !failure.Classify(err).Transient:
 			a.Reply, a.sent, a.arrived = reply, sent, time.Now()
 			s.probed()
-			return a, true
+			return a, nil
 		case errors.Is(err, rpctypes.ErrLeaderChanged):
 			a.elected = time.Now()
 		case errors.Is(err, rpctypes.ErrNoLeader):
@@ -95,7 +104,7 @@ func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeade
 		}
 		syncutil.Sleep(ctx, backoff)
 	}
-	return a, false
+	return a, ctx.Err()
 }
 
 // patrol periodically follows changes of the endpoints, logs which members the client avoids, and

@@ -91,8 +91,8 @@ func (s *Set) trySpare(old, spare *Route, began time.Time, within time.Duration)
 	if !s.await(connecting, func() bool { giveUp = unneeded(); return giveUp || spare.state == connectivity.Ready }) || giveUp {
 		return false
 	}
-	a, ok := s.probe(ctx, spare, time.Now(), true) // the time that it took to connect isn't latency
-	if !ok {
+	a, err := s.probe(ctx, spare, time.Now(), true) // the time that it took to connect isn't latency
+	if err != nil {
 		return false
 	}
 	delay := s.Delay()

@@ -11,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -55,7 +56,8 @@ type Result[T any] struct {
 // Do sends a request by calling the send function, until a call succeeds, a call returns a
 // permanent error, or the limit is reached. It calls the function again after a transient error, or
 // when a [member.Watchdog] finds a reason to resend. Calls may therefore overlap, and Do returns
-// only after all of them have returned.
+// only after all of them have returned. A [failure.NotEtcd] error counts as permanent only once
+// every endpoint has returned it.
 //
 // If the limit is reached, Err is [failure.ErrNoAnswer] or the context's cause, combined with the
 // last transient error; see [failure.After].
@@ -93,9 +95,10 @@ type request[T any] struct {
 	mu          sync.Mutex // guards the fields below
 	pending     int        // attempts that are in flight or whose outcome is unknown
 	tried       member.Tried
-	backstopped bool       // already resent once for the backstop
-	lastErr     error      // most recent transient error
-	result      *Result[T] // nil until the request is finished
+	notEtcd     map[*member.Route]bool // see [request.ruleOut]
+	backstopped bool                   // already resent once for the backstop
+	lastErr     error                  // most recent transient error
+	result      *Result[T]             // nil until the request is finished
 }
 
 // run sends the request, and retries it until it is finished or has been resent. resends is how
@@ -168,6 +171,12 @@ func (r *request[T]) settle(on *member.Route, value T, err error) (retry bool) {
 			err = fmt.Errorf("%w: %w", reason, err)
 		}
 	}
+	if on != nil && failure.NotEtcd(err) {
+		if othersRemain := r.ruleOut(on); othersRemain {
+			err = failure.Retryable(err, nil)
+		}
+	}
+
 	r.mu.Lock()
 	switch {
 	case r.result != nil:
@@ -193,6 +202,19 @@ func (r *request[T]) settle(on *member.Route, value T, err error) (retry bool) {
 		r.Members.Recover(err)
 	}
 	return retry
+}
+
+// ruleOut records that a route doesn't lead to etcd, and reports whether any other still might.
+func (r *request[T]) ruleOut(route *member.Route) (othersRemain bool) {
+	routes := r.Members.Routes()
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.notEtcd == nil {
+		r.notEtcd = map[*member.Route]bool{}
+	}
+	r.notEtcd[route] = true
+	return slices.ContainsFunc(routes, func(other *member.Route) bool { return !r.notEtcd[other] })
 }
 
 // resend sends the request again, and leaves the earlier attempt running.
