@@ -139,11 +139,30 @@ func (s *Set) review(now time.Time) (recheck bool) {
 			s.config.Log.Info("locker: using etcd member again", "member", on.endpoint)
 		case !on.logged && on.bad(now) && best < rank:
 			on.logged = true
-			cause := [...]string{recovering: "slow", silent: "unresponsive", connecting: "unresponsive", unreachable: "unreachable"}[rank]
-			s.config.Log.Info("locker: avoiding etcd member", "member", on.endpoint, "cause", cause)
+			s.logAvoided(on)
 		}
 	}
 	return recheck
+}
+
+// logAvoided logs that the client avoids a member, and why. It requires mu.
+func (s *Set) logAvoided(route *Route) {
+	log := func(cause string, err error) {
+		args := []any{"member", route.endpoint, "cause", cause}
+		if err != nil {
+			args = append(args, "err", failure.Text(err))
+		}
+		s.config.Log.Info("locker: avoiding etcd member", args...)
+	}
+
+	switch route.rank() {
+	case recovering:
+		log("slow", nil)
+	case unreachable: // asking gRPC runs the program's interceptors, so mu must not be held
+		s.config.Tasks.Go(func() { log("unreachable", route.connectionError()) })
+	default:
+		log("unresponsive", route.rejection)
+	}
 }
 
 // Drain waits for the probes that are in flight. It should precede the end of the Set's life, which

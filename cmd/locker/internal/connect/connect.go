@@ -79,6 +79,8 @@ func (c *Settings) options() []locker.Option {
 	options := []locker.Option{locker.WithTimeout(time.Duration(c.Timeout))}
 	if os.Getenv("LOCKER_DEBUG") == "1" {
 		options = append(options, locker.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))))
+	} else if c.ReportMembers {
+		options = append(options, locker.WithLogger(slog.New(memberLog{})))
 	}
 	return options
 }

@@ -27,6 +27,9 @@ type Settings struct {
 	insecure, skipVerify              bool
 	DialTimeout, Timeout              cli.Duration
 
+	// ReportMembers prints a line whenever the client begins or ceases to avoid an etcd member.
+	ReportMembers bool
+
 	given map[string]bool // flags set by the command line, a variable or the file
 	file  string          // path of the configuration file, if it set the endpoints
 
