@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"net/url"
 	"slices"
 	"strings"
 
@@ -19,7 +20,7 @@ import (
 // An opener connects to single endpoints, each through a new etcd client. That client has no
 // password, and neither sends nor repeats any request of its own accord.
 type opener struct {
-	config clientv3.Config
+	config clientv3.Config // has at least one endpoint
 }
 
 // newOpener returns an opener whose connections have the given transport credentials, whatever the
@@ -45,9 +46,19 @@ func (o *opener) open(endpoint string) (member.Connection, error) {
 	config := o.config
 	config.Endpoints = []string{endpoint}
 
+	// clientv3.New puts its first endpoint into a URL, which fails for an IPv6 zone and for some
+	// typos. It accepts anything as a later endpoint.
+	_, urlErr := url.Parse("etcd:///" + endpoint)
+	if urlErr != nil {
+		config.Endpoints = o.config.Endpoints[:1]
+	}
+
 	etcd, err := clientv3.New(config)
 	if err != nil {
 		return member.Connection{}, err
+	}
+	if urlErr != nil {
+		etcd.SetEndpoints(endpoint)
 	}
 	return connectionOf(etcd.ActiveConnection(), etcd.Close), nil
 }

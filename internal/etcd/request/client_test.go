@@ -294,6 +294,49 @@ func TestClient_FollowsSetEndpoints(t *testing.T) {
 	})
 }
 
+// The client keeps its connections while the program's etcd client has no endpoints.
+func TestClient_EmptySetEndpoints(t *testing.T) {
+	for _, password := range []string{"", "secret"} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, all...)
+			config := w.config(all...)
+			config.Password = password
+			c, etcd := w.fromClient(context.Background(), config)
+			survives := w.hold(c)
+
+			etcd.SetEndpoints()
+			survives()
+			require.NoError(t, work(c))
+
+			time.AfterFunc(time.Second, func() { etcd.SetEndpoints(all...) })
+			late, err := locker.NewFromClient(t.Context(), etcd, ttl)
+			require.NoError(t, err, "a new client waits for the endpoints")
+			require.NoError(t, late.Close())
+		})
+	}
+}
+
+// Whatever clientv3 accepts after the first endpoint, the client accepts too, and uses if it can.
+func TestClient_UnusualEndpoints(t *testing.T) {
+	addresses := map[string]string{
+		"http://member:2379\n":         "member:2379",
+		" member:2379\r\n":             "member:2379",
+		"[fe80::1%eth0]:2379":          "[fe80::1%eth0]:2379",
+		"http://[fe80::1%25eth0]:2379": "[fe80::1%eth0]:2379",
+		"unix:///run/100%":             "unix:///run/100%",
+	}
+	for endpoint, address := range addresses {
+		eachWay(t, func(t *testing.T, w *world, create way) {
+			listener, _ := w.listeners.Load("b")
+			w.listeners.Store(address, listener)
+			c, _ := create(w, context.Background(), w.config("a", "mis\ttyped", "", endpoint))
+
+			w.stop["a"]()
+			require.NoError(t, work(c), "%q", endpoint)
+		})
+	}
+}
+
 func TestClient_EtcdClientIsClosed(t *testing.T) {
 	for name, duringLogin := range map[string]bool{"idle": false, "during a login": true} {
 		t.Run(name, func(t *testing.T) {
