@@ -3,6 +3,7 @@ package dial
 import (
 	"context"
 	"reflect"
+	"sync"
 	"sync/atomic"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -44,6 +45,39 @@ func (t *sharedAuthToken) GetRequestMetadata(context.Context, ...string) (map[st
 }
 
 func (*sharedAuthToken) RequireTransportSecurity() bool { return false }
+
+// An account is an etcd client, including its copies, and the user that it logs in as.
+type account struct {
+	conn *grpc.ClientConn
+	user string
+}
+
+// logins has the auth token of each open etcd client that has a password and a Source. An etcd
+// client that the program doesn't use never renews its own, so without this, a program that creates
+// a Source for each job would start every one of them with the same expired auth token.
+var logins = struct {
+	sync.Mutex
+	byAccount map[account]*sharedAuthToken // guarded by the mutex
+}{byAccount: map[account]*sharedAuthToken{}}
+
+// loginOf returns the auth token that all Sources of an etcd client with a password share.
+func loginOf(etcd *clientv3.Client) *sharedAuthToken {
+	key := account{etcd.ActiveConnection(), etcd.Username}
+	logins.Lock()
+	defer logins.Unlock()
+	if shared := logins.byAccount[key]; shared != nil {
+		return shared
+	}
+
+	shared := &sharedAuthToken{bundle: bundleOf(etcd)}
+	logins.byAccount[key] = shared
+	context.AfterFunc(etcd.Ctx(), func() {
+		logins.Lock()
+		defer logins.Unlock()
+		delete(logins.byAccount, key)
+	})
+	return shared
+}
 
 // authTokenIn returns the auth token in a result of [bundleOf], or "" if there is none.
 func authTokenIn(bundle credentials.PerRPCCredentials) string {

@@ -18,3 +18,10 @@ func ReadsTransport[Conn any](cc *Conn) bool {
 	_, ok := transportOf(cc)
 	return ok
 }
+
+// HasLogin reports whether an auth token is kept for the Sources of an etcd client.
+func HasLogin(etcd *clientv3.Client) bool {
+	logins.Lock()
+	defer logins.Unlock()
+	return logins.byAccount[account{etcd.ActiveConnection(), etcd.Username}] != nil
+}

@@ -204,6 +204,20 @@ func TestFromClient_SharesTheConnectionToASingleEndpoint(t *testing.T) {
 	})
 }
 
+func TestFromClient_ForgetsAClosedClient(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, config, _ := serve(t, "a")
+		config.Username, config.Password = "user", "password"
+		etcd := newClient(t, config)
+		dial.FromClient(etcd)
+		require.True(t, dial.HasLogin(etcd))
+
+		etcd.Close()
+		synctest.Wait()
+		require.False(t, dial.HasLogin(etcd))
+	})
+}
+
 func TestWithoutBlock(t *testing.T) {
 	agent, invalid := grpc.WithUserAgent("test"), grpc.WithDefaultServiceConfig("{")
 	//lint:ignore SA1019 programs use them

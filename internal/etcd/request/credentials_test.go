@@ -156,3 +156,38 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 		require.NoError(t, work(c))
 	})
 }
+
+// runJobs creates, uses and closes a client several times, and returns the number of logins.
+func (w *world) runJobs(etcd *clientv3.Client) (logins int) {
+	w.logins.Store(0)
+	for range 5 {
+		c, err := locker.NewFromClient(w.t.Context(), etcd, ttl)
+		require.NoError(w.t, err)
+		require.NoError(w.t, work(c))
+		require.NoError(w.t, c.Close())
+	}
+	return int(w.logins.Load())
+}
+
+// Each client starts with the newest auth token, whether the etcd client or an earlier client has
+// obtained it.
+func TestNewFromClient_ClientPerJob(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, all...)
+		w.enableAuth()
+		etcd, err := clientv3.New(w.config(all...))
+		require.NoError(t, err)
+		defer etcd.Close()
+		require.Zero(t, w.runJobs(etcd))
+
+		for range 2 {
+			w.ExpireTokens()
+			require.Equal(t, 1, w.runJobs(etcd))
+		}
+
+		w.ExpireTokens()
+		_, err = etcd.Get(t.Context(), "key")
+		require.NoError(t, err)
+		require.Zero(t, w.runJobs(etcd))
+	})
+}
