@@ -56,6 +56,48 @@ func (s *Session) check() {
 	}
 }
 
+// Guard returns the context for a request with the given auth token, and a function to call when
+// that request has returned.
+//
+// Config.AuthToken may be dead from the start, and [Session.Suspect] is too slow for a constructor,
+// which has only one timeout. So until etcd has responded for the first time, Guard checks that auth
+// token as soon as a request hangs. If it is dead, Guard cancels the request, whose retry logs in.
+func (s *Session) Guard(ctx context.Context, t *Token) (_ context.Context, done func()) {
+	inherited := t != nil && t.receivedAt.IsZero()
+	if !inherited || s.config.Members.HasHeard() {
+		return ctx, func() {}
+	}
+
+	ctx, cancel := context.WithCancel(ctx)
+	s.config.Tasks.Go(func() {
+		if s.isDeadAtStart(ctx, t) {
+			s.forget(t)
+			cancel()
+		}
+	})
+	return ctx, cancel
+}
+
+// isDeadAtStart is like [Session.isDead] for a client that has just sent its first request, which
+// has the given context. That request and the probes take the place of the first one in isDead.
+func (s *Session) isDeadAtStart(ctx context.Context, t *Token) bool {
+	// These waits leave at least two fifths of the timeout for the login and the retry.
+	silence := min(s.config.Timeout*2/5, SuspectAfter)
+	lastChance := min(s.config.Timeout/5, checkTimeout)
+
+	// On a path that is merely slow, the first request gets its response during one of the steps.
+	stillHangs := func() bool { return ctx.Err() == nil && !s.config.Members.HasHeard() }
+
+	syncutil.Sleep(ctx, silence)
+	if !stillHangs() || !s.respondsWithoutToken() {
+		return false
+	}
+	if !stillHangs() || s.respondsWith(t, lastChance) {
+		return false
+	}
+	return stillHangs()
+}
+
 // isDead reports whether etcd responds to requests without the auth token, but not to requests with
 // it.
 //
@@ -63,14 +105,14 @@ func (s *Session) check() {
 // expensive one. It is a login without a user name, which etcd rejects after a quorum read, without
 // checking a password. The request with the auth token is a read that a member serves locally.
 func (s *Session) isDead(t *Token) bool {
-	return !s.respondsWith(t) && s.respondsWithoutToken() && !s.respondsWith(t)
+	return !s.respondsWith(t, checkTimeout) && s.respondsWithoutToken() && !s.respondsWith(t, checkTimeout)
 }
 
 // respondsWith reports whether a request with the auth token gets a response, even a rejection,
-// within [checkTimeout]. Only the clock can tell: etcd rejects a dead auth token at the request's
+// within the timeout. Only the clock can tell: etcd rejects a dead auth token at the request's
 // deadline, and that rejection may arrive before the client's own timer fires.
-func (s *Session) respondsWith(t *Token) bool {
-	limit := retry.Limit{Ctx: s.config.Life, Deadline: time.Now().Add(checkTimeout)}
+func (s *Session) respondsWith(t *Token, timeout time.Duration) bool {
+	limit := retry.Limit{Ctx: s.config.Life, Deadline: time.Now().Add(timeout)}
 	retry.Do(limit, &retry.Sender{Members: s.config.Members}, func(ctx context.Context, on *member.Route) (struct{}, error) {
 		_, err := on.KV.Txn(ctx, &pb.TxnRequest{}, t.Attach()...)
 		return struct{}{}, failure.Error(err)

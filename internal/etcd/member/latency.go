@@ -116,6 +116,13 @@ func (r *responseTracker) hasResponded() bool {
 	return !r.lastResponse.IsZero()
 }
 
+// HasHeard reports whether any message or probe has ever had a response.
+func (r *responseTracker) HasHeard() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !r.lastResponse.IsZero() || !r.lastProbe.IsZero()
+}
+
 // Pipeline estimates how many etcd commits fit into one network round trip, assuming that a commit
 // takes at least a millisecond.
 func (r *responseTracker) Pipeline() int {

@@ -46,7 +46,8 @@ type world struct {
 	loginTime   atomic.Int64 // a time.Duration
 	certificate atomic.Bool  // clients have a certificate for a user without permissions
 	logins      atomic.Int64
-	open        sync.Map // client connection -> endpoint
+	passwords   atomic.Int64 // the logins that make etcd check one
+	open        sync.Map     // client connection -> endpoint
 }
 
 var all = []string{"a", "b", "c"}
@@ -78,8 +79,11 @@ func (w *world) serve(endpoint string) {
 		return err
 	}
 	unary := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-		if _, ok := req.(*pb.AuthenticateRequest); ok {
+		if login, ok := req.(*pb.AuthenticateRequest); ok {
 			w.logins.Add(1)
+			if login.Password != "" {
+				w.passwords.Add(1)
+			}
 			syncutil.Sleep(ctx, time.Duration(w.loginTime.Load()))
 		}
 		resp, err := handle(ctx, req)

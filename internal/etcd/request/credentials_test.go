@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // intercepted returns the configuration with one more interceptor.
@@ -159,14 +160,14 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 
 // runJobs creates, uses and closes a client several times, and returns the number of logins.
 func (w *world) runJobs(etcd *clientv3.Client) (logins int) {
-	w.logins.Store(0)
+	w.passwords.Store(0)
 	for range 5 {
 		c, err := locker.NewFromClient(w.t.Context(), etcd, ttl)
 		require.NoError(w.t, err)
 		require.NoError(w.t, work(c))
 		require.NoError(w.t, c.Close())
 	}
-	return int(w.logins.Load())
+	return int(w.passwords.Load())
 }
 
 // Each client starts with the newest auth token, whether the etcd client or an earlier client has
@@ -190,4 +191,44 @@ func TestNewFromClient_ClientPerJob(t *testing.T) {
 		require.NoError(t, err)
 		require.Zero(t, w.runJobs(etcd))
 	})
+}
+
+// A restored cluster never responds to the etcd client's auth token. A client starts anyway.
+func TestNewFromClient_AfterARestore(t *testing.T) {
+	for _, endpoints := range [][]string{{"a"}, all} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, all...)
+			w.enableAuth()
+			backup := w.Snapshot()
+			etcd, err := clientv3.New(w.config(endpoints...))
+			require.NoError(t, err)
+			defer etcd.Close()
+
+			w.Restore(backup)
+			require.Equal(t, 1, w.runJobs(etcd))
+		})
+	}
+}
+
+// A cluster that is merely slow at the start gets no login.
+func TestNewFromClient_SlowStart(t *testing.T) {
+	for _, latency := range []time.Duration{200 * time.Millisecond, 450 * time.Millisecond, 900 * time.Millisecond} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, all...)
+			w.enableAuth()
+			slow := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+				syncutil.Sleep(ctx, latency)
+				return invoke(ctx, method, req, reply, cc, opts...)
+			}
+			etcd, err := clientv3.New(intercepted(w.config(all...), slow))
+			require.NoError(t, err)
+			defer etcd.Close()
+
+			c, err := locker.NewFromClient(context.Background(), etcd, ttl, locker.WithTimeout(time.Second))
+			require.NoError(t, err)
+			defer c.Close()
+			time.Sleep(time.Minute)
+			require.EqualValues(t, 1, w.passwords.Load(), "only the etcd client logs in, at a latency of %v", latency)
+		})
+	}
 }

@@ -45,6 +45,9 @@ func Call[Request, Response any](ctx context.Context, m Member, send func(contex
 	if err != nil {
 		return resp, err
 	}
+	ctx, done := m.conn.session.Guard(ctx, token)
+	defer done()
+
 	resp, err = send(ctx, r, token.Attach(append(opts, noRecvLimit)...)...)
 	return resp, m.conn.session.Check(token, m.Route, err)
 }
