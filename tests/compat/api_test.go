@@ -17,6 +17,8 @@ var releases = []string{
 	"17350bab50139e130fe7e90a1a4d5c0d9fb900e7",
 	firstRuns,
 	firstStatus,
+	"3ff22f8f0671a642d70149f2be6ad1012f3f7aba",
+	"e2d02f1308af99eb3ca8771b4fdefc709cb28cb0",
 }
 
 // Every program that compiles with an earlier version still compiles with the current one.

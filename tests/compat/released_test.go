@@ -18,21 +18,7 @@ import (
 
 // changed lists the tests of the previous release that the current code may fail, and why. Each has
 // a current version with the same name.
-var changed = map[string]string{
-	"TestDetached":    "releasing a detached lock by its token now says that it was released",
-	"TestHelp":        "the help is now wrapped at 80 columns, so it has more lines",
-	"TestOnce":        rewordedSkip,
-	"TestOnce_Every":  rewordedSkip,
-	"TestOnce_Number": rewordedSkip,
-	"TestOnce_Week":   rewordedSkip,
-
-	"TestJobs_WithoutPermissionForTheRecord": "a denied request is no longer repeated with a new auth token, so etcd denies one fewer",
-
-	"TestPassword_SlowLogin": "a login may now take as long as -command-timeout, even if -dial-timeout is shorter",
-	"TestRestoreWithUsers":   "a client no longer replaces the dead auth token of the program's own etcd client",
-}
-
-const rewordedSkip = "the message about a skipped tick was reworded"
+var changed = map[string]string{}
 
 // skipPattern returns a value for -test.skip that matches the changed tests and subtests.
 func skipPattern() string {
