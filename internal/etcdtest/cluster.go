@@ -60,6 +60,7 @@ type Cluster struct {
 	stderr    *bytes.Buffer // read only after cmd.Wait
 	stdin     io.WriteCloser
 	endpoints []string
+	plaintext []string
 	dir       string
 
 	mu     sync.Mutex // held from sending a command until its response is read
@@ -69,6 +70,7 @@ type Cluster struct {
 // A response is one line of output from the cluster program.
 type response struct {
 	Endpoints []string `json:"endpoints"`
+	Plaintext []string `json:"plaintext"`
 	Dir       string   `json:"dir"`
 	Leader    int      `json:"leader"`
 	Error     string   `json:"error"`
@@ -100,7 +102,9 @@ func Start(ctx context.Context, opts Options) (*Cluster, error) {
 	if !stop() || err != nil {
 		return nil, fmt.Errorf("start cluster: %w", errors.Join(ctx.Err(), err, c.Close()))
 	}
-	c.endpoints, c.dir = up.Endpoints, up.Dir
+	c.endpoints = up.Endpoints
+	c.plaintext = up.Plaintext
+	c.dir = up.Dir
 	return c, nil
 }
 
@@ -163,6 +167,9 @@ var build = sync.OnceValues(func() (program string, err error) {
 
 // Endpoints returns the client URLs of all members, in order.
 func (c *Cluster) Endpoints() []string { return c.endpoints }
+
+// PlaintextEndpoints returns a second client URL for each member, which never uses TLS.
+func (c *Cluster) PlaintextEndpoints() []string { return c.plaintext }
 
 // Log returns the warnings and errors that a member has logged so far, one JSON object per line.
 func (c *Cluster) Log(member int) (string, error) {

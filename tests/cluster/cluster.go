@@ -176,13 +176,14 @@ func (c *cluster) wipe(ctx context.Context, m *member, learner bool) error {
 }
 
 func (c *cluster) describe() map[string]any {
-	var endpoints []string
+	var endpoints, plaintext []string
 	var pids []int64
 	for _, m := range c.members {
 		endpoints = append(endpoints, m.url(c.opts.flags))
+		plaintext = append(plaintext, "http://"+m.admin)
 		pids = append(pids, m.pid.Load())
 	}
-	return map[string]any{"endpoints": endpoints, "pids": pids, "dir": c.dir}
+	return map[string]any{"endpoints": endpoints, "plaintext": plaintext, "pids": pids, "dir": c.dir}
 }
 
 func (c *cluster) printLogs() {

@@ -6,9 +6,12 @@
 // Without -etcd, the members run the binary named by LOCKER_ETCD, or else the built-in etcd.
 //
 // Once every member responds and has a leader, cluster prints one line of JSON:
-// {"endpoints":[...],"pids":[...],"dir":...}. It then reads the following commands from standard
-// input, one per line. When a command has taken effect, it prints {"ok":true,...}, and if the
-// command fails, it prints {"error":"..."}. I is a member's index, or a list such as 0,1,2.
+// {"endpoints":[...],"plaintext":[...],"pids":[...],"dir":...}. The plaintext endpoints lead to the
+// same members, but never use TLS.
+//
+// It then reads the following commands from standard input, one per line. When a command has taken
+// effect, it prints {"ok":true,...}, and if the command fails, it prints {"error":"..."}. I is a
+// member's index, or a list such as 0,1,2.
 //
 //	kill I         SIGKILL
 //	stop I         SIGTERM

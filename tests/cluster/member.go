@@ -31,7 +31,7 @@ type member struct {
 	etcd    string // binary, or "self"
 	dir     string
 	client  string // host:port for clients
-	admin   string // host:port for this program; never uses TLS
+	admin   string // host:port for this program and for administration; never uses TLS
 	peer    string // host:port for other members
 	peerURL string // what other members dial; with -partitions, the fence rather than peer
 	frozen  bool
