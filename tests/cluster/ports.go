@@ -44,19 +44,26 @@ func reservePorts() (*ports, error) {
 func (p *ports) three() (a, b, c string, err error) {
 	var free [3]string
 	for i := range free {
-		for free[i] == "" {
-			if p.next%blockSize == firstPort%blockSize {
-				return "", "", "", fmt.Errorf("%w: a whole block of ports", errAddressInUse)
-			}
-			addr := fmt.Sprintf("127.0.0.1:%d", p.next)
-			p.next++
-			if l, err := net.Listen("tcp", addr); err == nil {
-				l.Close()
-				free[i] = addr
-			}
+		free[i], err = p.one()
+		if err != nil {
+			return "", "", "", err
 		}
 	}
 	return free[0], free[1], free[2], nil
+}
+
+// one returns the next free address in the block.
+func (p *ports) one() (string, error) {
+	for p.next%blockSize != firstPort%blockSize {
+		addr := fmt.Sprintf("127.0.0.1:%d", p.next)
+		p.next++
+
+		if l, err := net.Listen("tcp", addr); err == nil {
+			l.Close()
+			return addr, nil
+		}
+	}
+	return "", fmt.Errorf("%w: a whole block of ports", errAddressInUse)
 }
 
 func (p *ports) release() { p.guard.Close() }
