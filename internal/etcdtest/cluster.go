@@ -32,6 +32,7 @@ type Options struct {
 	Election   time.Duration
 	Partitions bool          // enables Isolate and Join
 	Delay      time.Duration // added to traffic between members, in each direction
+	SplitHTTP  bool          // serves HTTP only on MetricsEndpoints, as etcd recommends
 	Flags      []string      // extra etcd flags for every member
 }
 
@@ -49,6 +50,7 @@ func (o Options) args() []string {
 	add("election", o.Election.String(), o.Election != 0)
 	add("delay", o.Delay.String(), o.Delay != 0)
 	add("partitions", "true", o.Partitions)
+	add("split-http", "true", o.SplitHTTP)
 	return append(append(args, "--"), o.Flags...)
 }
 
@@ -61,6 +63,7 @@ type Cluster struct {
 	stdin     io.WriteCloser
 	endpoints []string
 	plaintext []string
+	metrics   []string
 	dir       string
 
 	mu     sync.Mutex // held from sending a command until its response is read
@@ -71,6 +74,7 @@ type Cluster struct {
 type response struct {
 	Endpoints []string `json:"endpoints"`
 	Plaintext []string `json:"plaintext"`
+	Metrics   []string `json:"metrics"`
 	Dir       string   `json:"dir"`
 	Leader    int      `json:"leader"`
 	Error     string   `json:"error"`
@@ -104,6 +108,7 @@ func Start(ctx context.Context, opts Options) (*Cluster, error) {
 	}
 	c.endpoints = up.Endpoints
 	c.plaintext = up.Plaintext
+	c.metrics = up.Metrics
 	c.dir = up.Dir
 	return c, nil
 }
@@ -170,6 +175,9 @@ func (c *Cluster) Endpoints() []string { return c.endpoints }
 
 // PlaintextEndpoints returns a second client URL for each member, which never uses TLS.
 func (c *Cluster) PlaintextEndpoints() []string { return c.plaintext }
+
+// MetricsEndpoints returns a URL for each member that works with [Metrics] in any configuration.
+func (c *Cluster) MetricsEndpoints() []string { return c.metrics }
 
 // Log returns the warnings and errors that a member has logged so far, one JSON object per line.
 func (c *Cluster) Log(member int) (string, error) {

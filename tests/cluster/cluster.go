@@ -20,6 +20,7 @@ type options struct {
 	dir                 string
 	heartbeat, election time.Duration
 	partitions          bool
+	splitHTTP           bool
 	delay               time.Duration
 	flags               []string
 }
@@ -76,6 +77,15 @@ func (c *cluster) up(ctx context.Context) (err error) {
 		if m.client, m.admin, m.peer, err = c.ports.three(); err != nil {
 			return err
 		}
+
+		m.metrics = m.admin
+		if c.opts.splitHTTP {
+			m.metrics, err = c.ports.one()
+			if err != nil {
+				return err
+			}
+		}
+
 		m.peerURL = "http://" + m.peer
 		c.members = append(c.members, m)
 	}
@@ -176,14 +186,15 @@ func (c *cluster) wipe(ctx context.Context, m *member, learner bool) error {
 }
 
 func (c *cluster) describe() map[string]any {
-	var endpoints, plaintext []string
+	var endpoints, plaintext, metrics []string
 	var pids []int64
 	for _, m := range c.members {
 		endpoints = append(endpoints, m.url(c.opts.flags))
 		plaintext = append(plaintext, "http://"+m.admin)
+		metrics = append(metrics, "http://"+m.metrics)
 		pids = append(pids, m.pid.Load())
 	}
-	return map[string]any{"endpoints": endpoints, "plaintext": plaintext, "pids": pids, "dir": c.dir}
+	return map[string]any{"endpoints": endpoints, "plaintext": plaintext, "metrics": metrics, "pids": pids, "dir": c.dir}
 }
 
 func (c *cluster) printLogs() {

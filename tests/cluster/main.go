@@ -1,13 +1,13 @@
 // Command cluster runs a real etcd cluster on free loopback ports, with one process per member, for
 // tests that inject failures.
 //
-//	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T] [-partitions] [-delay T] [-- etcd's own flags]
+//	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T] [-partitions] [-delay T] [-split-http] [-- etcd's own flags]
 //
 // Without -etcd, the members run the binary named by LOCKER_ETCD, or else the built-in etcd.
 //
 // Once every member responds and has a leader, cluster prints one line of JSON:
-// {"endpoints":[...],"plaintext":[...],"pids":[...],"dir":...}. The plaintext endpoints lead to the
-// same members, but never use TLS.
+// {"endpoints":[...],"plaintext":[...],"metrics":[...],"pids":[...],"dir":...}. The plaintext
+// endpoints serve gRPC, and the metrics endpoints serve HTTP. Neither ever uses TLS.
 //
 // It then reads the following commands from standard input, one per line. When a command has taken
 // effect, it prints {"ok":true,...}, and if the command fails, it prints {"error":"..."}. I is a
@@ -71,6 +71,7 @@ func main() {
 	flag.DurationVar(&opts.election, "election", time.Second, "election timeout")
 	flag.DurationVar(&opts.delay, "delay", 0, "delay peer traffic by this `time` in each direction")
 	flag.BoolVar(&opts.partitions, "partitions", false, "route peer traffic so that isolate and join work")
+	flag.BoolVar(&opts.splitHTTP, "split-http", false, "serve HTTP and gRPC on separate ports, as etcd recommends for production")
 	flag.Usage = func() {
 		fmt.Fprintln(flag.CommandLine.Output(), "Usage: cluster [flags] [-- etcd's own flags]")
 		flag.PrintDefaults()

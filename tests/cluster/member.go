@@ -32,6 +32,7 @@ type member struct {
 	dir     string
 	client  string // host:port for clients
 	admin   string // host:port for this program and for administration; never uses TLS
+	metrics string // host:port for plain HTTP; the same as admin, except with -split-http
 	peer    string // host:port for other members
 	peerURL string // what other members dial; with -partitions, the fence rather than peer
 	frozen  bool
@@ -51,7 +52,8 @@ func (m *member) url(flags []string) string {
 	return "http://" + m.client
 }
 
-// launch starts the member's process, using only flags that etcd 3.4 and later support.
+// launch starts the member's process. By default, it uses only flags that etcd 3.4 and later
+// support.
 func (m *member) launch(flags []string) error {
 	args := append([]string{
 		"--name=" + m.name,
@@ -64,6 +66,10 @@ func (m *member) launch(flags []string) error {
 		"--log-outputs=stderr",
 		"--log-level=warn",
 	}, flags...)
+	if m.metrics != m.admin {
+		args = append(args, "--listen-client-http-urls=http://"+m.metrics)
+	}
+
 	program := m.etcd
 	if program == "self" {
 		self, err := os.Executable()
