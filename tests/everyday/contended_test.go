@@ -103,7 +103,7 @@ func TestStaleWatch(t *testing.T) {
 		for failure, fail := range map[string]func(*world, int) func(){"frozen": freeze, "partitioned": isolate} {
 			t.Run(name+"/"+failure, func(t *testing.T) {
 				simnet.Run(t, func(t *testing.T) {
-					w := newWorld(t, newVirtualCluster(t, situation{}), false)
+					w := newWorld(t, newVirtualCluster(t, situation{}), anonymous)
 					w.rival = w.connectRival(bystanders, time.Minute)
 					var causes []func()
 					for range 100 {

@@ -85,13 +85,13 @@ func TestCosts(t *testing.T) {
 	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
 	for _, ttl := range ttls {
 		fmt.Fprintf(table, "\nTTL %v", ttl)
-		for _, setup := range setups {
+		for _, setup := range virtualSetups(situation{}) {
 			fmt.Fprint(table, "\t", setup.name)
 		}
 		fmt.Fprintln(table)
 		for _, cost := range costs() {
 			fmt.Fprint(table, cost.name)
-			for _, setup := range setups {
+			for _, setup := range virtualSetups(situation{}) {
 				fmt.Fprint(table, "\t", cost.count(t, setup, ttl))
 			}
 			fmt.Fprintln(table)
@@ -109,7 +109,7 @@ func TestCosts(t *testing.T) {
 func (c cost) count(t *testing.T, setup setup, ttl time.Duration) (cell string) {
 	simnet.Run(t, func(t *testing.T) {
 		cluster := newVirtualCluster(t, situation{})
-		w := newWorld(t, cluster, setup.password)
+		w := newWorld(t, cluster, setup.auth)
 		w.rival = w.connectRival(bystanders, time.Minute)
 		trial := &trial{world: w, setup: setup, ttl: ttl}
 		require.NoError(t, trial.connect())

@@ -54,10 +54,7 @@ func TestMain(m *testing.M) {
 
 func TestVirtual(t *testing.T) {
 	for _, situation := range situations {
-		for _, setup := range setups {
-			if situation.passwordOnly && !setup.password {
-				continue
-			}
+		for _, setup := range virtualSetups(situation) {
 			for _, ttl := range ttls {
 				t.Run(fmt.Sprintf("%s/%s/%v", situation.name, setup.name, ttl), func(t *testing.T) {
 					t.Parallel()
@@ -71,7 +68,7 @@ func TestVirtual(t *testing.T) {
 }
 
 func testCell(t *testing.T, situation situation, setup setup, ttl time.Duration) {
-	w := newWorld(t, newVirtualCluster(t, situation), setup.password)
+	w := newWorld(t, newVirtualCluster(t, situation), setup.auth)
 	w.duration, w.spread = ttl+time.Second, ttl/2 // covers every phase of the keepalive cycle
 	var trials []*trial
 	for _, call := range calls {
@@ -92,11 +89,11 @@ func TestReal(t *testing.T) {
 	var healthy, healthyCommands, slow, others []func()
 	var allCommands sync.Mutex // held by the failure that runs every command, which takes a full core
 	for i, situation := range situations {
-		for auth, password := range map[string]bool{"password": true, "anonymous": false} {
+		for _, auth := range auths {
 			run := func(part string, calls, commands bool) func() {
 				return func() {
-					t.Run(situation.name+"/"+auth+part, func(t *testing.T) {
-						w := newWorld(t, newRealCluster(t, situation), password)
+					t.Run(situation.name+"/"+string(auth)+part, func(t *testing.T) {
+						w := newWorld(t, newRealCluster(t, situation), auth)
 						w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
 						var trials []*trial
 						var invocations []participant
@@ -111,10 +108,10 @@ func TestReal(t *testing.T) {
 				}
 			}
 			switch {
-			case situation.virtualOnly, !password && (situation.passwordOnly || i > 0 && !*full):
+			case situation.virtualOnly, !situation.existsWith(auth), auth == anonymous && i > 0 && !*full:
 			case situation.healthy:
 				healthy = append(healthy, run("", true, false))
-				if password && i == 0 || *full {
+				if auth == password && i == 0 || *full {
 					healthyCommands = append(healthyCommands, run("+commands", false, true))
 				}
 			case situation.needsAllCommands():
@@ -145,7 +142,7 @@ func TestReal(t *testing.T) {
 
 // callTrials selects the calls for a situation, and a setup and a TTL for each.
 func callTrials(w *world, s situation, salt uint64) (trials []*trial) {
-	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.password != w.password })
+	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.auth != w.auth })
 	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(calls)) {
 		if (*rows != "" || n < len(calls)/2 || s.healthy || *full) && regexp.MustCompile(*rows).MatchString(calls[i].name) {
 			setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]

@@ -151,7 +151,7 @@ func (in *invocation) spawn(line string) (*process, error) {
 	}
 	env := []string{"PATH=" + os.Getenv("PATH"), "TERM=xterm", "TZ=UTC", "ETCDCTL_ENDPOINTS=" + strings.Join(t.endpoints(subjects), ",")}
 	env = append(env, "GOMAXPROCS=1") // idle scheduler threads waste CPU time that the clusters need
-	if t.password {
+	if t.auth == password {
 		env = append(env, "ETCDCTL_USER="+user, "ETCDCTL_PASSWORD="+etcdtest.PasswordOf(user))
 	}
 	return startProcess(t.t, append(argv, args[1:]...), env, args[0] == "top")

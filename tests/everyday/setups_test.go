@@ -17,20 +17,40 @@ const (
 	timeout = 5 * time.Second // the default request timeout
 )
 
+// An auth is how the service authenticates to etcd.
+type auth string
+
+const (
+	anonymous auth = "anonymous" // authentication is disabled
+	password  auth = "password"
+)
+
+var auths = []auth{password, anonymous}
+
 // A setup is one way for a service to create its client.
 type setup struct {
-	name     string
-	password bool // authentication is enabled, and the client logs in
-	plain    bool // the service passes its own etcd client, created without locker.Config
-	block    bool // that client dials with grpc.WithBlock
+	name  string
+	auth  auth
+	plain bool // the service passes its own etcd client, created without locker.Config
+	block bool // that client dials with grpc.WithBlock
 }
 
 var setups = []setup{
-	{name: "New"},
-	{name: "NewFromConfig+password", password: true},
-	{name: "NewFromClient", plain: true},
-	{name: "NewFromClient+password", plain: true, password: true},
-	{name: "NewFromClient+block+password", plain: true, block: true, password: true},
+	{name: "New", auth: anonymous},
+	{name: "NewFromConfig+password", auth: password},
+	{name: "NewFromClient", plain: true, auth: anonymous},
+	{name: "NewFromClient+password", plain: true, auth: password},
+	{name: "NewFromClient+block+password", plain: true, block: true, auth: password},
+}
+
+// virtualSetups returns the setups that go through a situation in virtual time.
+func virtualSetups(s situation) (fitting []setup) {
+	for _, setup := range setups {
+		if s.existsWith(setup.auth) {
+			fitting = append(fitting, setup)
+		}
+	}
+	return fitting
 }
 
 // constructor returns a function that creates clients with this setup. A plain setup's clients
@@ -38,11 +58,11 @@ var setups = []setup{
 func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker.Client, error), error) {
 	ctx, seconds := context.Background(), int64(ttl.Seconds())
 	config := clientv3.Config{Endpoints: w.endpoints(g)}
-	if s.password {
+	if s.auth == password {
 		config.Username, config.Password = user, etcdtest.PasswordOf(user)
 	}
 	switch {
-	case !s.plain && !s.password:
+	case !s.plain && s.auth == anonymous:
 		return func() (locker.Client, error) {
 			return locker.New(config.Endpoints, int64(timeout.Seconds()), seconds, ctx)
 		}, nil

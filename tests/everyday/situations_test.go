@@ -36,6 +36,11 @@ type situation struct {
 	begin func(w *world) (end func())
 }
 
+// existsWith reports whether the situation can arise for a service that authenticates this way.
+func (s situation) existsWith(a auth) bool {
+	return a == password || !s.passwordOnly
+}
+
 // needsAllCommands reports whether a member is partitioned from its peers, which is where a request
 // that bypasses the library's failover hangs.
 func (s situation) needsAllCommands() bool {

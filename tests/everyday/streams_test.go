@@ -15,7 +15,7 @@ import (
 func TestStreams_ReplacedOnesAreClosed(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
 		cluster := newVirtualCluster(t, situation{})
-		w := newWorld(t, cluster, false)
+		w := newWorld(t, cluster, anonymous)
 		clients := make([]locker.Client, 12)
 		for i := range clients {
 			clients[i] = w.connectRival(subjects, 15*time.Second)

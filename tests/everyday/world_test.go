@@ -57,7 +57,7 @@ const holderTTL = 5 * time.Second
 type world struct {
 	cluster
 	t        *testing.T
-	password bool
+	auth     auth
 	duration time.Duration    // how long a situation lasts at least
 	spread   time.Duration    // the trials connect, and later call, at random times within this period
 	admin    *clientv3.Client // logged in as root
@@ -68,12 +68,11 @@ type world struct {
 	settled  chan struct{} // closed once the clients have had time to fail over
 }
 
-func newWorld(t *testing.T, c cluster, password bool) *world {
-	w := &world{cluster: c, t: t, password: password, struck: make(chan struct{}), settled: make(chan struct{})}
+func newWorld(t *testing.T, c cluster, auth auth) *world {
+	w := &world{cluster: c, t: t, auth: auth, struck: make(chan struct{}), settled: make(chan struct{})}
 	config := locker.Config(c.endpoints(bystanders), timeout)
-	if password {
-		anonymous := w.connectEtcd(config)
-		etcdtest.EnableAuth(t, anonymous, map[string][]string{user: {prefix}})
+	if auth != anonymous {
+		etcdtest.EnableAuth(t, w.connectEtcd(config), map[string][]string{user: {prefix}})
 		w.awaitAuth()
 		config.Username, config.Password = "root", etcdtest.PasswordOf("root")
 	}
@@ -98,7 +97,7 @@ func (w *world) connectEtcd(config clientv3.Config) *clientv3.Client {
 }
 
 func (w *world) connectRival(g group, ttl time.Duration) locker.Client {
-	newClient, err := setup{password: w.password}.constructor(w, g, ttl)
+	newClient, err := setup{auth: w.auth}.constructor(w, g, ttl)
 	require.NoError(w.t, err)
 	c, err := newClient()
 	require.NoError(w.t, err)
