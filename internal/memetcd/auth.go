@@ -85,6 +85,14 @@ func WithToken(ctx context.Context, token string) context.Context {
 	return metadata.NewIncomingContext(ctx, metadata.Pairs(rpctypes.TokenFieldNameGRPC, token))
 }
 
+type commonNameKey struct{}
+
+// WithCertificate returns the context of a request whose client certificate has the given common
+// name. Unless the request has an auth token, that name is its user.
+func WithCertificate(ctx context.Context, commonName string) context.Context {
+	return context.WithValue(ctx, commonNameKey{}, commonName)
+}
+
 // Password returns a user's current password.
 func (c *Cluster) Password(user string) string {
 	c.mu.Lock()
@@ -103,12 +111,12 @@ func (c *Cluster) ExpireTokens() {
 // A sender is the user who sent a request.
 type sender struct {
 	users  *users
-	name   string // empty if the request has no auth token
+	name   string // empty if the request has neither an auth token nor a certificate
 	exempt bool   // skip permission checks, because authentication is disabled or doesn't apply
 }
 
-// sender returns the user who sent a request. If required is true, a request without an auth token
-// is an error.
+// sender returns the user who sent a request. If required is true, a request without a user is an
+// error.
 //
 // c.mu must be held. For an auth token that is ahead of the cluster, sender releases c.mu, blocks
 // until the sender gives up, and then returns an error.
@@ -117,6 +125,8 @@ func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
 	if s.exempt {
 		return s, nil
 	}
+
+	s.name, _ = ctx.Value(commonNameKey{}).(string)
 	if authTokens := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC); len(authTokens) > 0 {
 		s.name = c.users.authTokens[authTokens[0]]
 		if s.name == "" && c.users.isAhead(authTokens[0]) {
