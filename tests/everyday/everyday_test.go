@@ -4,7 +4,7 @@
 // exemptions: if one combination fails, fix the library. On real etcd, every subcommand of the
 // locker command (commands_test.go) goes through the same situations (invocation_test.go).
 //
-// TestVirtual runs the full matrix against an in-memory cluster in virtual time. TestReal runs each
+// TestVirtual runs the matrix against an in-memory cluster in virtual time. TestReal runs each
 // situation against three real etcd members. TestCosts compares the requests and logins of each
 // call with testdata/costs.txt. The tests in load_test.go and dns_test.go add the situations that
 // need a crowd of clients, or a measurement.
@@ -38,7 +38,7 @@ import (
 
 var (
 	seed = flag.Uint64("seed", 1, "random seed that determines when each client connects and calls, and which setup a call uses on real etcd")
-	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with and without authentication")
+	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with a password, with a certificate and without authentication")
 	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
 	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")
 )
@@ -80,7 +80,7 @@ func testCell(t *testing.T, situation situation, setup setup, ttl time.Duration)
 }
 
 // TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full,
-// each failure gets half of the calls, and only the setups with a password, the harder case; the
+// each failure gets half of the calls, and only one way to authenticate (see [runsByDefault]); the
 // commands skip the distant cluster.
 func TestReal(t *testing.T) {
 	binary := buildLocker(t)
@@ -93,7 +93,7 @@ func TestReal(t *testing.T) {
 			run := func(part string, calls, commands bool) func() {
 				return func() {
 					t.Run(situation.name+"/"+string(auth)+part, func(t *testing.T) {
-						w := newWorld(t, newRealCluster(t, situation), auth)
+						w := newWorld(t, newRealCluster(t, situation, auth), auth)
 						w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
 						var trials []*trial
 						var invocations []participant
@@ -108,7 +108,7 @@ func TestReal(t *testing.T) {
 				}
 			}
 			switch {
-			case situation.virtualOnly, !situation.existsWith(auth), auth == anonymous && i > 0 && !*full:
+			case situation.virtualOnly, !situation.existsWith(auth), !*full && !runsByDefault(situation, auth):
 			case situation.healthy:
 				healthy = append(healthy, run("", true, false))
 				if auth == password && i == 0 || *full {
@@ -138,6 +138,19 @@ func TestReal(t *testing.T) {
 		failures = 2
 	}
 	runAll(append(slow, others...), failures)
+}
+
+// runsByDefault reports whether TestReal runs a combination even without -full. A failure gets its
+// hardest case, which is usually a password, because the client has to log in.
+func runsByDefault(s situation, a auth) bool {
+	switch {
+	case s.changesRoles:
+		return a == certificate // the client must retry although it has no auth token to replace
+	case s.name == "healthy":
+		return a != certificate
+	default:
+		return a == password
+	}
 }
 
 // callTrials selects the calls for a situation, and a setup and a TTL for each.

@@ -151,8 +151,12 @@ func (in *invocation) spawn(line string) (*process, error) {
 	}
 	env := []string{"PATH=" + os.Getenv("PATH"), "TERM=xterm", "TZ=UTC", "ETCDCTL_ENDPOINTS=" + strings.Join(t.endpoints(subjects), ",")}
 	env = append(env, "GOMAXPROCS=1") // idle scheduler threads waste CPU time that the clusters need
-	if t.auth == password {
+	switch t.auth {
+	case password:
 		env = append(env, "ETCDCTL_USER="+user, "ETCDCTL_PASSWORD="+etcdtest.PasswordOf(user))
+	case certificate:
+		files := t.identity.files
+		env = append(env, "ETCDCTL_CACERT="+files.CA, "ETCDCTL_CERT="+files.Cert, "ETCDCTL_KEY="+files.Key)
 	}
 	return startProcess(t.t, append(argv, args[1:]...), env, args[0] == "top")
 }

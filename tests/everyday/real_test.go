@@ -2,6 +2,7 @@ package everyday
 
 import (
 	"crypto/rand"
+	"crypto/tls"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -14,12 +15,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
 )
 
 // A realCluster is three etcd processes.
 type realCluster struct {
 	t        *testing.T
 	etcd     *etcdtest.Cluster
+	ca       certs.Authority            // zero if the cluster has no TLS
 	networks map[group]etcdtest.Network // missing for groups that connect directly
 
 	// What complaints has already reported:
@@ -27,7 +30,7 @@ type realCluster struct {
 	logged [members]int
 }
 
-func newRealCluster(t *testing.T, s situation) *realCluster {
+func newRealCluster(t *testing.T, s situation, auth auth) *realCluster {
 	flags := []string{"--bcrypt-cost=4", "--unsafe-no-fsync"}
 	if s.healthy {
 		// A simple token holds the Raft index before its login, so a member that is one entry
@@ -37,11 +40,22 @@ func newRealCluster(t *testing.T, s situation) *realCluster {
 		require.NoError(t, os.WriteFile(key, []byte(rand.Text()), 0o600))
 		flags = append(flags, "--auth-token=jwt,sign-method=HS256,priv-key="+key)
 	}
-	c := &realCluster{t: t, networks: map[group]etcdtest.Network{}, etcd: etcdtest.New(t, etcdtest.Options{
+
+	var ca certs.Authority
+	if auth == certificate {
+		ca = certs.NewAuthority(t)
+		flags = append(flags, ca.ServerFlags(t)...)
+	}
+
+	c := &realCluster{t: t, ca: ca, networks: map[group]etcdtest.Network{}, etcd: etcdtest.New(t, etcdtest.Options{
 		// With the default of 1 s, one split vote is an outage that a 5 s TTL need not survive.
 		Election: 500 * time.Millisecond, Heartbeat: 50 * time.Millisecond,
 		Partitions: strings.Contains(s.name, "partitioned"),
+		Delay:      s.commitTime / 2,
 		Flags:      flags,
+
+		// On a TLS port that also serves HTTP, etcd logs a warning when any client closes a stream.
+		SplitHTTP: auth == certificate,
 	})}
 	if s.clientNetwork {
 		for _, g := range []group{subjects, holders} {
@@ -59,10 +73,19 @@ func (c *realCluster) endpoints(g group) []string {
 	return c.etcd.Endpoints()
 }
 
+func (c *realCluster) adminEndpoints() []string { return c.etcd.PlaintextEndpoints() }
+
+func (c *realCluster) issueCertificate() identity {
+	return identity{
+		files: c.ca.IssueFiles(c.t, c.t.TempDir(), user),
+		tls:   &tls.Config{RootCAs: c.ca.Pool(), Certificates: []tls.Certificate{c.ca.Issue(c.t, user)}},
+	}
+}
+
 // leader reads the metrics, which need no login.
 func (c *realCluster) leader() int {
 	for {
-		for m, endpoint := range c.etcd.Endpoints() {
+		for m, endpoint := range c.etcd.MetricsEndpoints() {
 			if leads, err := etcdtest.Metric(c.t.Context(), "etcd_server_is_leader", endpoint); !assert.NoError(c.t, err) || leads == 1 {
 				return m
 			}
@@ -95,7 +118,7 @@ var (
 )
 
 func (c *realCluster) complaints() (all []string) {
-	for m, endpoint := range c.etcd.Endpoints() {
+	for m, endpoint := range c.etcd.MetricsEndpoints() {
 		metrics, err := etcdtest.Metrics(c.t.Context(), endpoint)
 		assert.NoError(c.t, err)
 		for series, n := range metrics {

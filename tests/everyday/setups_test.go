@@ -2,6 +2,7 @@ package everyday
 
 import (
 	"context"
+	"crypto/tls"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
 )
 
 const (
@@ -21,11 +23,19 @@ const (
 type auth string
 
 const (
-	anonymous auth = "anonymous" // authentication is disabled
-	password  auth = "password"
+	anonymous   auth = "anonymous" // authentication is disabled
+	password    auth = "password"
+	certificate auth = "certificate" // etcd takes the user from the client certificate
 )
 
-var auths = []auth{password, anonymous}
+var auths = []auth{password, anonymous, certificate}
+
+// An identity is the service's client certificate, in the two forms that programs configure. The
+// zero value configures no TLS.
+type identity struct {
+	files certs.Files
+	tls   *tls.Config
+}
 
 // A setup is one way for a service to create its client.
 type setup struct {
@@ -41,11 +51,18 @@ var setups = []setup{
 	{name: "NewFromClient", plain: true, auth: anonymous},
 	{name: "NewFromClient+password", plain: true, auth: password},
 	{name: "NewFromClient+block+password", plain: true, block: true, auth: password},
+	{name: "NewFromConfig+certificate", auth: certificate},
+	{name: "NewFromClient+certificate", plain: true, auth: certificate},
 }
 
-// virtualSetups returns the setups that go through a situation in virtual time.
+// virtualSetups returns the setups that go through a situation in virtual time. The in-memory
+// network has no TLS, so a client with a certificate behaves like an anonymous one there, unless
+// roles change.
 func virtualSetups(s situation) (fitting []setup) {
 	for _, setup := range setups {
+		if setup.auth == certificate && !s.changesRoles {
+			continue
+		}
 		if s.existsWith(setup.auth) {
 			fitting = append(fitting, setup)
 		}
@@ -61,14 +78,21 @@ func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker
 	if s.auth == password {
 		config.Username, config.Password = user, etcdtest.PasswordOf(user)
 	}
+
 	switch {
 	case !s.plain && s.auth == anonymous:
 		return func() (locker.Client, error) {
 			return locker.New(config.Endpoints, int64(timeout.Seconds()), seconds, ctx)
 		}, nil
 	case !s.plain:
+		files := w.identity.files
+		if err := locker.UseCertificates(&config, files.CA, files.Cert, files.Key); err != nil {
+			return nil, err
+		}
 		return func() (locker.Client, error) { return locker.NewFromConfig(ctx, config, seconds) }, nil
 	}
+
+	config.TLS = w.identity.tls
 	config.Logger = clientv3.NewCtxClient(ctx).GetLogger() // discards everything
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dialAddress)}
 	if s.block {

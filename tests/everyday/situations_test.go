@@ -24,10 +24,12 @@ type situation struct {
 	holderLost    bool                   // the rival of the paused calls never releases its locks
 	slow          bool                   // real etcd takes long, but is mostly idle
 	transient     bool                   // the failure is already over when begin returns
-	passwordOnly  bool                   // the situation doesn't exist without authentication
+	passwordOnly  bool                   // the situation doesn't exist without auth tokens
+	changesRoles  bool                   // etcd rejects the writes in flight of every authenticated client
 	clientNetwork bool                   // the clients' network fails, which takes proxies on real etcd
 	virtualOnly   bool                   // real etcd can't be put in this situation
 	latency       [members]time.Duration // added to each round trip of the clients under test, by member
+	commitTime    time.Duration          // the round trip between members, which each request waits for
 
 	// front, if it isn't nil, starts the only endpoint of the clients under test.
 	front func(*testing.T, *virtualCluster) *route
@@ -38,13 +40,18 @@ type situation struct {
 
 // existsWith reports whether the situation can arise for a service that authenticates this way.
 func (s situation) existsWith(a auth) bool {
+	if s.changesRoles {
+		return a != anonymous
+	}
 	return a == password || !s.passwordOnly
 }
 
-// needsAllCommands reports whether a member is partitioned from its peers, which is where a request
-// that bypasses the library's failover hangs.
+// needsAllCommands reports whether the situation exposes a request that bypasses the library's
+// failover and retries. Such a request hangs on a member that is partitioned from its peers, and
+// fails when a role changes.
 func (s situation) needsAllCommands() bool {
-	return strings.Contains(s.name, "partitioned") && !s.outage
+	memberPartitioned := strings.Contains(s.name, "partitioned") && !s.outage
+	return memberPartitioned || s.changesRoles
 }
 
 var situations = []situation{
@@ -92,6 +99,8 @@ var situations = []situation{
 		expireTokens(w)
 		return freeze(w, follower)
 	}},
+	// The commit time keeps writes in flight for long enough that many of them meet a change.
+	{name: "an unrelated role changes", changesRoles: true, transient: true, commitTime: 20 * ms, begin: changeRole},
 
 	{name: "client pauses briefly", clientNetwork: true, transient: true, begin: func(w *world) func() {
 		w.stall(subjects)
@@ -139,6 +148,31 @@ func stall(w *world, g group) func() {
 func expireTokens(w *world) {
 	_, err := w.admin.UserChangePassword(w.t.Context(), user, etcdtest.PasswordOf(user))
 	assert.NoError(w.t, err)
+}
+
+// changeRole has an operator's script grant permissions to another application's role. The script
+// is shorter than the request timeout, because etcd rejects every attempt of a write for as long as
+// the changes come faster than its commits.
+func changeRole(w *world) func() {
+	const (
+		role       = "other"
+		scriptTime = 2 * time.Second
+	)
+
+	ctx := w.t.Context()
+	_, err := w.admin.RoleAdd(ctx, role)
+	assert.NoError(w.t, err)
+
+	granted := 0
+	stop := w.background(func() {
+		granted++
+		key := fmt.Sprint("other/", granted)
+		_, err := w.admin.RoleGrantPermission(ctx, role, key, "", clientv3.PermissionType(clientv3.PermRead))
+		assert.NoError(w.t, err)
+	})
+	time.Sleep(scriptTime)
+	stop()
+	return nil
 }
 
 // share has another application keep writing its own keys, and compacting the history.

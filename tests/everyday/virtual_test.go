@@ -49,6 +49,12 @@ type virtualCluster struct {
 	// that etcd denies a request without an auth token instead of asking for one.
 	certified atomic.Bool
 
+	// identified is set if all clients have a certificate that names the service's user.
+	identified atomic.Bool
+
+	// roleChanges counts the permissions that were granted, and stands in for etcd's auth revision.
+	roleChanges atomic.Int64
+
 	// A member finishes a login or a write even if the client has given up.
 	applying  chan struct{} // full while the cluster applies a write
 	loginTime atomic.Int64  // how much CPU time a login takes, in nanoseconds
@@ -92,6 +98,7 @@ func newVirtualCluster(t *testing.T, s situation) *virtualCluster {
 			m.routes[g] = newRoute(&c.networks[g], &m.process)
 		}
 		m.routes[subjects].distance = m.distance
+		m.lag.Store(int64(s.commitTime))
 		c.members[i] = m
 		m.serve()
 	}
@@ -140,6 +147,15 @@ func (c *virtualCluster) endpoints(g group) (all []string) {
 		all = append(all, m.routes[g].address.String())
 	}
 	return all
+}
+
+func (c *virtualCluster) adminEndpoints() []string { return c.endpoints(bystanders) }
+
+// issueCertificate only makes the members act as if they had seen a certificate, because the
+// in-memory network has no TLS.
+func (c *virtualCluster) issueCertificate() identity {
+	c.identified.Store(true)
+	return identity{}
 }
 
 func (c *virtualCluster) leader() int { return int(c.etcd.Leader().ID) - 1 }
@@ -303,14 +319,23 @@ func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 		metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC) == nil {
 		return nil, rpctypes.ErrGRPCPermissionDenied
 	}
-	ctx = h.checkToken(ctx)
+	ctx = h.identify(ctx)
 	if err := h.Admit(ctx); err != nil {
 		return nil, err
 	}
+
+	roleChanges := h.cluster.roleChanges.Load()
 	if err := h.work(ctx, req); err != nil {
 		return nil, err
 	}
+	if writesKeys(req) && h.cluster.roleChanges.Load() != roleChanges {
+		return nil, rpctypes.ErrGRPCAuthOldRevision
+	}
+
 	resp, err = serve(ctx, req)
+	if _, ok := req.(*pb.AuthRoleGrantPermissionRequest); ok && err == nil {
+		h.cluster.roleChanges.Add(1)
+	}
 	if login, ok := resp.(*pb.AuthenticateResponse); ok && err == nil {
 		h.cluster.mu.Lock()
 		for _, m := range h.cluster.members {
@@ -328,7 +353,7 @@ func (h handler) stream(server any, s grpc.ServerStream, info *grpc.StreamServer
 		h.cluster.streams.Add(1)
 		defer h.cluster.streams.Add(-1)
 	}
-	return serve(server, serverStream{s, h.checkToken(s.Context()), h, info.FullMethod})
+	return serve(server, serverStream{s, h.identify(s.Context()), h, info.FullMethod})
 }
 
 func isRead(req any) bool {
@@ -346,6 +371,13 @@ func isWrite(req any) bool {
 		return true
 	}
 	return false
+}
+
+// writesKeys reports whether a request can change keys, so that etcd checks the user's permissions
+// when it applies the request.
+func writesKeys(req any) bool {
+	_, isGrant := req.(*pb.LeaseGrantRequest)
+	return isWrite(req) && !isGrant
 }
 
 // work blocks for as long as a request occupies the cluster.
@@ -387,6 +419,14 @@ func (h handler) work(ctx context.Context, req any) error {
 	<-c.applying
 	time.Sleep(time.Duration(h.lag.Load()))
 	return nil
+}
+
+// identify returns a request's context with the credentials that the member sees.
+func (h handler) identify(ctx context.Context) context.Context {
+	if h.cluster.identified.Load() {
+		ctx = memetcd.WithCertificate(ctx, user)
+	}
+	return h.checkToken(ctx)
 }
 
 // checkToken invalidates an auth token that the member forgot when it restarted.

@@ -32,7 +32,11 @@ const members = 3
 // A cluster is three etcd members, real or in memory, and the network that leads to them.
 type cluster interface {
 	endpoints(group) []string
+	adminEndpoints() []string // need no certificate
 	leader() int
+
+	// issueCertificate returns a client certificate that names the service's user.
+	issueCertificate() identity
 
 	stop(member int)     // shuts down gracefully, as on SIGTERM
 	kill(members ...int) // crashes, as on SIGKILL
@@ -58,6 +62,7 @@ type world struct {
 	cluster
 	t        *testing.T
 	auth     auth
+	identity identity         // zero unless the service authenticates by certificate
 	duration time.Duration    // how long a situation lasts at least
 	spread   time.Duration    // the trials connect, and later call, at random times within this period
 	admin    *clientv3.Client // logged in as root
@@ -70,20 +75,24 @@ type world struct {
 
 func newWorld(t *testing.T, c cluster, auth auth) *world {
 	w := &world{cluster: c, t: t, auth: auth, struck: make(chan struct{}), settled: make(chan struct{})}
-	config := locker.Config(c.endpoints(bystanders), timeout)
+	config := locker.Config(c.adminEndpoints(), timeout)
 	if auth != anonymous {
 		etcdtest.EnableAuth(t, w.connectEtcd(config), map[string][]string{user: {prefix}})
 		w.awaitAuth()
 		config.Username, config.Password = "root", etcdtest.PasswordOf("root")
 	}
 	w.admin = w.connectEtcd(config)
+
+	if auth == certificate {
+		w.identity = c.issueCertificate()
+	}
 	return w
 }
 
 // awaitAuth returns once every member has enabled authentication. A linearizable read waits for
 // that, and is then rejected.
 func (w *world) awaitAuth() {
-	for _, endpoint := range w.endpoints(bystanders) {
+	for _, endpoint := range w.adminEndpoints() {
 		_, err := w.connectEtcd(locker.Config([]string{endpoint}, timeout)).Get(w.t.Context(), prefix)
 		require.Error(w.t, err)
 	}
