@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
@@ -250,8 +251,11 @@ func (m *Member) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*
 	case !exists || password != r.Password:
 		return nil, rpctypes.ErrGRPCAuthFailed
 	}
+
+	// The random part makes the auth token invalid in any other cluster. Unlike a memory address,
+	// it is the same in every replay of a test.
 	c.users.issued++
-	token := fmt.Sprintf("%s@%p.%d", r.Name, c, c.users.issued) // not valid in any other cluster
+	token := fmt.Sprintf("%s@%016x.%d", r.Name, rand.Uint64(), c.users.issued)
 	c.users.authTokens[token] = r.Name
 	return &pb.AuthenticateResponse{Header: m.header(), Token: token}, m.awaitApplied(ctx)
 }
