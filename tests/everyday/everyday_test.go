@@ -15,7 +15,7 @@
 //	go test ./tests/everyday/*.go -run TestVirtual
 //
 // With -overlay "$(go run -C tests ./replay)", as in CI, a cell of TestVirtual has the same history
-// in every run with the same -seed.
+// in every run with the same -seed. TestReplay checks that.
 package everyday
 
 import (

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"sync"
 	"sync/atomic"
@@ -37,10 +38,8 @@ func dialAddress(ctx context.Context, address string) (net.Conn, error) {
 	return dial.Connect(&net.Dialer{}, ctx, "tcp", address)
 }
 
-var (
-	routes    sync.Map // a *route for each virtual address
-	addresses atomic.Int64
-)
+// routes holds a *route for each virtual address.
+var routes sync.Map
 
 // A route leads from one group of clients to one member.
 type route struct {
@@ -54,17 +53,28 @@ type route struct {
 	// next, if it isn't nil, makes the route a load balancer that passes on each connection.
 	next func() *route
 
+	// tap, if it isn't nil, sees everything that clients send. It is set before the first dial.
+	tap func([]byte)
+
 	mu       sync.Mutex        // guards all below
 	listener *bufconn.Listener // nil while connections are refused
 	severed  bool
 	conns    []net.Conn
 }
 
+// newRoute returns a route with an unused address. The address is random, so that in a replay it
+// depends on the seed and not on the tests that ran before.
 func newRoute(network, process *valve) *route {
-	n := addresses.Add(1)
-	r := &route{address: &net.TCPAddr{IP: net.IPv4(127, 77, byte(n>>8), byte(n)), Port: 1 + int(n>>16)}, network: network, process: process}
-	routes.Store(r.address.String(), r)
-	return r
+	for {
+		n := rand.Uint32()
+		address := &net.TCPAddr{IP: net.IPv4(127, 77, byte(n>>8), byte(n)), Port: 1}
+		r := &route{address: address, network: network, process: process}
+
+		_, inUse := routes.LoadOrStore(address.String(), r)
+		if !inUse {
+			return r
+		}
+	}
 }
 
 // listen returns the listener on which a starting member serves this route.
@@ -149,6 +159,10 @@ func (c *conn) Read(p []byte) (int, error) {
 }
 
 func (c *conn) Write(p []byte) (int, error) {
+	if c.route.tap != nil {
+		c.route.tap(p)
+	}
+
 	select {
 	case c.sent <- append([]byte(nil), p...):
 		return len(p), nil
