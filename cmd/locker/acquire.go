@@ -6,10 +6,11 @@ const acquireCommandExamples = `
 ( set -e
   token=$(locker acquire -ttl 2h -wait 30m deploy/web)
   trap 'locker release -force -token "$token" \
-    -dial-timeout 1m -command-timeout 1m deploy/web' EXIT
+    -command-timeout 1m deploy/web' EXIT
   trap 'exit 1' HUP INT TERM
   ./deploy.sh
-  locker extend -token "$token" deploy/web    # fails if the lock was lost
+  locker extend -token "$token" \
+    -command-timeout 1m deploy/web    # fails if the lock was lost
   smoke-test )`
 
 var acquireCommand = command{

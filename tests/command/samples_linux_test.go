@@ -9,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
@@ -76,13 +77,21 @@ func (d *sampleDir) start(t *testing.T, sample string) *process {
 	return p
 }
 
+// pipelineSamples returns the scripts that hold a lock across steps.
+func pipelineSamples(t *testing.T) map[string]string {
+	t.Helper()
+	return map[string]string{
+		"page":      pageSample(t, "acquire -ttl 2h"),
+		"heartbeat": pageSample(t, "kill -0"),
+		"help":      helpSample(t, "acquire"),
+	}
+}
+
 // A pipeline fails if its work fails or its lock is lost. It releases its own lock, and no other,
 // and only after its work has stopped.
 func TestSample_Pipeline(t *testing.T) {
 	t.Parallel()
-	for what, sample := range map[string]string{
-		"page": pageSample(t, "acquire -ttl 2h"), "heartbeat": pageSample(t, "kill -0"), "help": helpSample(t, "acquire"),
-	} {
+	for what, sample := range pipelineSamples(t) {
 		for _, shell := range []string{"sh", "bash"} {
 			t.Run(what+"/"+shell, func(t *testing.T) {
 				t.Parallel()
@@ -111,21 +120,35 @@ func TestSample_Pipeline(t *testing.T) {
 	}
 }
 
-// A pipeline releases its lock even if etcd is unreachable for longer than the default timeouts.
+// A pipeline finishes and releases its lock even if etcd is unreachable after either step, for
+// longer than the default timeouts. All pipelines share one outage, to save time.
 func TestSample_PipelineOutage(t *testing.T) {
 	t.Parallel()
-	d, n := newSampleDir(t, "sh"), etcdtest.NewNetwork(t, machines)
-	d.endpoints = n.Endpoints()
-	d.stub(t, "deploy.sh", "")
-	d.stub(t, "smoke-test", awaitsProceed)
-	p := d.start(t, pageSample(t, "acquire -ttl 2h"))
-	p.awaitOutput(t, "ready")
-	n.Swallow()
-	d.proceed(t)
+	network := etcdtest.NewNetwork(t, machines)
+	pipelines := map[*sampleDir]*process{}
+	for _, sample := range pipelineSamples(t) {
+		sample = strings.ReplaceAll(sample, "-ttl 2m", "-ttl 120s") // keeps start from shortening it
+		for _, step := range []string{"deploy.sh", "smoke-test"} {
+			d := newSampleDir(t, "sh")
+			d.endpoints = network.Endpoints()
+			d.stub(t, "deploy.sh", "")
+			d.stub(t, step, awaitsProceed)
+			pipelines[d] = d.start(t, sample)
+			pipelines[d].awaitOutput(t, "ready")
+		}
+	}
+
+	network.Swallow()
+	for d := range pipelines {
+		d.proceed(t)
+	}
 	time.Sleep(6 * time.Second) // the length of the outage
-	n.Heal()
-	require.Zero(t, p.status(t))
-	expect(t, 1, "", "get", d.name)
+	network.Heal()
+
+	for d, p := range pipelines {
+		assert.Zero(t, p.status(t), p.Args)
+		expect(t, 1, "", "get", d.name)
+	}
 }
 
 // The heartbeat keeps the lock beyond its TTL, even after a failed extend. Once the script is
