@@ -169,6 +169,36 @@ func TestSample_Heartbeat(t *testing.T) {
 	expect(t, 0, "", "run", d.name, "--", "true")
 }
 
+// When a signal reaches the whole job, the heartbeat continues until the current step has exited.
+func TestSample_HeartbeatDuringRollback(t *testing.T) {
+	t.Parallel()
+	for _, shell := range []string{"sh", "bash"} {
+		t.Run(shell, func(t *testing.T) {
+			t.Parallel()
+			d := newSampleDir(t, shell)
+			require.NoError(t, os.Remove(filepath.Join(d.dir, "locker")))
+			d.stub(t, "locker", program+` "$@" && echo "$1" >>calls`)
+
+			// The step signals its process group. It then waits for two heartbeats, because the
+			// first may have started before the signals.
+			d.stub(t, "deploy.sh", `
+				trap '' HUP INT TERM
+				kill -TERM 0; kill -HUP 0; kill -INT 0
+				: >calls
+				until [ "$(grep -c extend calls)" -ge 2 ]; do sleep 0.05; done
+				echo rolled back`)
+			l := newLife(t)
+			p := d.start(t, l.script()+pageSample(t, "kill -0"))
+			p.awaitOutput(t, "rolled back")
+
+			require.Equal(t, 1, p.status(t))
+			require.NotContains(t, p.all(t), "tested")
+			expect(t, 1, "", "get", d.name)
+			etcdtest.ReceiveWithin(t, l.over, soon)
+		})
+	}
+}
+
 // Resuming a job whose pause has already ended doesn't kill the run that has started since.
 func TestSample_Resume(t *testing.T) {
 	t.Parallel()
