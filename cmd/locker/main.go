@@ -3,7 +3,7 @@
 //
 // For example, this runs a backup once a day, on whichever host gets there first:
 //
-//	locker run -every 24h -try nightly-backup -- backup --all
+//	locker run -every 24h -wait 1h nightly-backup -- backup --all
 //
 // Usage:
 //

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
@@ -224,4 +226,67 @@ func TestSample_Fence(t *testing.T) {
 	p := d.start(t, helpSample(t, "run"))
 	require.Equal(t, 3, p.status(t))
 	require.Equal(t, "fenced\n", p.all(t))
+}
+
+// cronJob returns the command with which the crontab runs the named job.
+func cronJob(t *testing.T, name string) string {
+	t.Helper()
+	for _, command := range scripts(t, pageSample(t, "PATH=")) {
+		if strings.Contains(command, " "+name+" -- ") {
+			return command
+		}
+	}
+	require.FailNow(t, "the crontab has no job "+name)
+	return ""
+}
+
+// A healthy host completes a job even if a broken host starts first. A host whose wait runs out
+// sends no mail, and one that waits behind a successful run doesn't repeat it.
+func TestSample_BrokenHost(t *testing.T) {
+	t.Parallel()
+	for job, work := range map[string]string{"nightly-backup": "pg_dump", "invoices": "send-invoices"} {
+		t.Run(job, func(t *testing.T) {
+			t.Parallel()
+			name := etcdtest.NewName()
+			t.Cleanup(func() { forget(t, name) })
+			command := noonZone() + strings.Replace(cronJob(t, job), job, name, 1)
+
+			broken := newSampleDir(t, "sh")
+			broken.stub(t, work, "exec >&2; "+awaitsProceed+"; exit 3")
+			first := broken.start(t, command)
+			first.awaitOutput(t, "ready")
+
+			healthy := newSampleDir(t, "sh")
+			healthy.stub(t, work, "echo worked >&2")
+			impatient := healthy.start(t, regexp.MustCompile(`-wait \S+`).ReplaceAllString(command, "-wait 2s"))
+			require.Zero(t, impatient.status(t))
+			require.Empty(t, impatient.all(t))
+
+			second := healthy.start(t, command)
+			third := healthy.start(t, command)
+			awaitKeys(t, name+"/.waiting/", 2)
+			broken.proceed(t)
+
+			require.Equal(t, 3, first.status(t))
+			require.Zero(t, second.status(t))
+			require.Zero(t, third.status(t))
+			require.Equal(t, "worked\n", second.all(t)+third.all(t))
+		})
+	}
+}
+
+// noonZone returns a script prefix that selects a time zone in which it is about noon, so that the
+// date doesn't change during a test.
+func noonZone() string {
+	return fmt.Sprintf("export TZ=NOON%+d; ", time.Now().UTC().Hour()-12)
+}
+
+// awaitKeys blocks until exactly n keys have the prefix.
+func awaitKeys(t *testing.T, prefix string, n int64) {
+	t.Helper()
+	etcd := etcdtest.Connect(t, machines)
+	etcdtest.EventuallyWithin(t, soon, fmt.Sprint(n, " keys start with ", prefix), func() bool {
+		found, err := etcd.Get(t.Context(), prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
+		return err == nil && found.Count == n
+	})
 }
