@@ -290,3 +290,42 @@ func awaitKeys(t *testing.T, prefix string, n int64) {
 		return err == nil && found.Count == n
 	})
 }
+
+// During each rollout of the switch from etcdctl lock, the hosts that have been updated and those
+// that haven't exclude each other. A failed command passes on its status.
+func TestSample_SwitchFromEtcdctl(t *testing.T) {
+	t.Parallel()
+	self, err := os.Executable()
+	require.NoError(t, err)
+	before := "etcdctl lock backup -- backup --all"
+	both := pageSample(t, "-- etcdctl lock")
+	after := pageSample(t, "locks/backup -- backup")
+
+	for what, test := range map[string]struct {
+		holder, waiter string
+		queue          string // the prefix of the waiter's key
+		keys           int64  // in that queue; etcdctl's includes the holder
+	}{
+		"etcdctl, then both": {before, both, "NAME/", 2},
+		"both, then etcdctl": {both, before, "NAME/", 2},
+		"both, then locker":  {both, after, "locks/NAME/", 1},
+		"locker, then both":  {after, both, "locks/NAME/", 1},
+	} {
+		t.Run(what, func(t *testing.T) {
+			t.Parallel()
+			d := newSampleDir(t, "sh")
+			d.stub(t, "etcdctl", asEtcdctl+`=1 exec `+self+` "$@"`)
+			d.stub(t, "backup", "mkdir running || exit; "+awaitsProceed+"; rmdir running; exit 3")
+			rename := strings.NewReplacer("backup -- ", d.name+" -- ", "NAME", d.name).Replace
+
+			holder := d.start(t, rename(test.holder))
+			holder.awaitOutput(t, "ready")
+			waiter := d.start(t, rename(test.waiter))
+			awaitKeys(t, rename(test.queue), test.keys)
+			d.proceed(t)
+
+			require.Equal(t, 3, holder.status(t))
+			require.Equal(t, 3, waiter.status(t))
+		})
+	}
+}
