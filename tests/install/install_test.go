@@ -30,13 +30,7 @@ func TestRelease(t *testing.T) {
 	// Start etcd first, so that it is built before useProxies changes the go command's settings.
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
 	clone, dir, proxy := newClone(t), t.TempDir(), t.TempDir()
-	for _, command := range commandsOf(t, clone, "CONTRIBUTING.md", "git tag") {
-		run(t, clone, "sh", "-c", command)
-	}
-	tags := strings.Fields(run(t, clone, "git", "tag"))
-	for _, tag := range tags {
-		publish(t, clone, tag, proxy)
-	}
+	tags := release(t, clone, library, proxy)
 	useProxies(t, proxy)
 
 	run(t, dir, "go", "mod", "init", "example.com/service")
@@ -51,6 +45,37 @@ func TestRelease(t *testing.T) {
 	t.Setenv("GOBIN", dir)
 	run(t, t.TempDir(), "go", "install", library+"/cmd/locker@"+path.Base(tags[0]))
 	require.Equal(t, "locked", run(t, dir, "./locker", "--endpoints="+strings.Join(endpoints, ","), "run", "orders/7", "--", "echo", "locked"))
+}
+
+// A release at another address keeps its module paths, and CONTRIBUTING.md has the commands that
+// install it.
+func TestReleaseElsewhere(t *testing.T) {
+	if testing.Short() {
+		t.Skip("unpacks all dependencies once more")
+	}
+	const address = "example.com/you/locker"
+	clone, dir, proxy := newClone(t), t.TempDir(), t.TempDir()
+	tags := release(t, clone, address, proxy)
+	useProxies(t, proxy)
+
+	run(t, dir, "go", "mod", "init", "example.com/service")
+	for _, command := range commandsOf(t, clone, "CONTRIBUTING.md", "go mod edit") {
+		run(t, dir, "sh", "-c", command)
+	}
+	for _, folder := range folders {
+		commands := commandsOf(t, clone, folder+"/README.md", "go get")
+		run(t, dir, "sh", "-c", commands[0])
+		source := run(t, dir, "go", "list", "-m", "-f", "{{.Replace.Path}}", path.Join(library, folder))
+		require.Equal(t, path.Join(address, folder), source)
+	}
+	require.NoError(t, os.CopyFS(dir, os.DirFS("testdata")))
+	run(t, dir, "go", "build", "-o", "service")
+
+	t.Setenv("GOBIN", dir)
+	install := exec.CommandContext(t.Context(), "go", "install", address+"/cmd/locker@"+path.Base(tags[0]))
+	out, err := install.CombinedOutput()
+	require.Error(t, err)
+	require.Contains(t, string(out), "module declares its path as: "+library)
 }
 
 // Until the first release, the READMEs have extra commands that install from a clone.
@@ -92,14 +117,29 @@ func commandsOf(t *testing.T, clone, page, command string) []string {
 	return lines
 }
 
+// release tags a clone as CONTRIBUTING.md describes, publishes it as the repository at address, and
+// returns the tags.
+func release(t *testing.T, clone, address, proxy string) (tags []string) {
+	t.Helper()
+	for _, command := range commandsOf(t, clone, "CONTRIBUTING.md", "git tag") {
+		run(t, clone, "sh", "-c", command)
+	}
+
+	tags = strings.Fields(run(t, clone, "git", "tag"))
+	for _, tag := range tags {
+		publish(t, clone, address, tag, proxy)
+	}
+	return tags
+}
+
 // publish packages the module at a tag as the go command would, and adds it to the module proxy in
 // the directory proxy.
-func publish(t *testing.T, clone, tag, proxy string) {
+func publish(t *testing.T, clone, address, tag, proxy string) {
 	t.Helper()
 	folder, version := path.Dir(tag), path.Base(tag)
 	mod, err := os.ReadFile(filepath.Join(clone, folder, "go.mod"))
 	require.NoError(t, err)
-	m := module.Version{Path: path.Join(library, folder), Version: version}
+	m := module.Version{Path: path.Join(address, folder), Version: version}
 	escaped, err := module.EscapePath(m.Path)
 	require.NoError(t, err)
 	dir := filepath.Join(proxy, escaped, "@v")
