@@ -43,7 +43,7 @@ func main() {
 		fmt.Printf(".SH %s\n%s", title, page[title])
 	}
 	fmt.Print(".SH FILES\n.TP\n\\fB/etc/locker.conf\\fP\nSystem\\-wide connection settings. See ENVIRONMENT.\n" +
-		".SH SEE ALSO\nThe full manual is in /usr/share/doc/locker and at https://github.com/PumpkinSeed/locker/tree/master/docs.\n" +
+		".SH SEE ALSO\nThe full manual is in /usr/share/doc/locker and at https://github.com/PumpkinSeed/locker/tree/HEAD/docs.\n" +
 		"See command.md for the CLI, operations.md for etcd setup, and troubleshooting.md for errors.\n")
 }
 

@@ -23,7 +23,7 @@
 // Run "locker help" for all commands and exit statuses, or "locker help COMMAND" for a command's
 // flags. The [manual] covers installation, configuration, and use with cron, systemd and CI.
 //
-// [manual]: https://github.com/PumpkinSeed/locker/blob/master/docs/command.md
+// [manual]: https://github.com/PumpkinSeed/locker/blob/HEAD/docs/command.md
 package main
 
 import (

@@ -86,7 +86,7 @@ func Advice(err error) string {
 	case errors.Is(err, rpctypes.ErrUserEmpty):
 		return "; set a user with --user or ETCDCTL_USER"
 	case errors.Is(err, rpctypes.ErrPermissionDenied):
-		return "; for the required permissions, see https://github.com/PumpkinSeed/locker/blob/master/docs/operations.md#authentication-and-rbac"
+		return "; for the required permissions, see https://github.com/PumpkinSeed/locker/blob/HEAD/docs/operations.md#authentication-and-rbac"
 	}
 	return ""
 }
