@@ -30,13 +30,15 @@
 //
 // # Files
 //
-// All decisions are pure functions, which read no clock, take no mutex and send nothing:
+// Most decisions are pure functions, which read no clock, take no mutex and send nothing:
 //
 //   - health.go: what the probes have shown about a route, and whether to avoid it
 //   - speed.go: which of the healthy routes to prefer
 //   - resend.go: when a message is overdue, and when to resend it
 //
-// The other files collect the facts and act on the decisions:
+// The other files collect the facts and act on the decisions. They also make three decisions that
+// aren't pure: which route a message takes ([Set.pick]), which silent route to try next
+// ([Set.tryAgain]), and whether a spare connection replaces the old one ([Set.trySpare]).
 //
 //   - set.go: [Set], which picks a route
 //   - route.go: opening and closing routes as the endpoints change
