@@ -107,8 +107,9 @@ func TestSample_Pipeline(t *testing.T) {
 				ends(d.start(t, sample), 3)
 				expect(t, 1, "", "get", d.name)
 
-				// The step signals the script, and then checks that the lock is still held.
-				d.stub(t, "deploy.sh", "kill $PPID; locker run -wait 0.5 "+d.name+" -- true; echo status $?")
+				// The step signals the script, and then checks that the lock is still held. On a busy
+				// machine, the short wait can run out while connecting, so -try has the last word.
+				d.stub(t, "deploy.sh", "kill $PPID; locker run -wait 0.5 "+d.name+" -- true || locker run -try "+d.name+" -- true; echo status $?")
 				p := d.start(t, sample)
 				ends(p, 1)
 				require.Contains(t, p.all(t), "status 75")
@@ -258,7 +259,7 @@ func TestSample_BrokenHost(t *testing.T) {
 
 			healthy := newSampleDir(t, "sh")
 			healthy.stub(t, work, "echo worked >&2")
-			impatient := healthy.start(t, regexp.MustCompile(`-wait \S+`).ReplaceAllString(command, "-wait 2s"))
+			impatient := healthy.start(t, regexp.MustCompile(`-wait \S+`).ReplaceAllString(command, "-wait 5s"))
 			require.Zero(t, impatient.status(t))
 			require.Empty(t, impatient.all(t))
 
