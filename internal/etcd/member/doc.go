@@ -13,6 +13,8 @@
 //   - If a member stays silent after another has responded, it has been overtaken. The client
 //     avoids it, and resends its messages. Probes every 5 to 60 s show when it has recovered, and
 //     one spare connection shows whether only the old connection was at fault.
+//   - If an endpoint rejects the probe, because it is a learner or a proxy without a route, the
+//     client avoids it too. It asks again every five minutes, or when a message fails or is late.
 //   - If no member responds, the client's own connections may be dead. It opens spare connections,
 //     each of which replaces the old one if it responds first.
 //

@@ -30,8 +30,10 @@ const (
 	maxRecheck = time.Minute
 
 	// rejectedRecheck replaces those for an endpoint that rejects probes, which can go on for days.
-	// If the client needs the endpoint sooner, an overdue message has it probed.
+	// urgentRecheck applies instead while messages fail, and is short enough to save a lease. An
+	// overdue message has the endpoint probed like any other.
 	rejectedRecheck = 5 * time.Minute
+	urgentRecheck   = time.Second
 )
 
 // A health is what the client knows about one [Route].
