@@ -371,15 +371,18 @@ func TestCheck_WithoutALogin(t *testing.T) {
 		retried := func(err error) bool { return failure.Classify(s.Check(nil, nil, err)).Transient }
 		require.False(t, retried(rpctypes.ErrGRPCUserEmpty))
 
-		for range 2 * maxRejections {
+		for range 2 * maxOldRevisions {
 			require.True(t, retried(rpctypes.ErrGRPCAuthOldRevision), "one role change hits many requests")
 		}
-		require.NoError(t, s.Check(nil, nil, nil))
 
-		for range maxRejections - 1 {
-			require.True(t, retried(rpctypes.ErrGRPCInvalidAuthToken))
-			time.Sleep(time.Second)
+		limits := map[error]int{rpctypes.ErrGRPCAuthOldRevision: maxOldRevisions, rpctypes.ErrGRPCInvalidAuthToken: maxInvalid}
+		for rejection, limit := range limits {
+			require.NoError(t, s.Check(nil, nil, nil))
+			for range limit - 1 {
+				require.True(t, retried(rejection), rejection)
+				time.Sleep(time.Second)
+			}
+			require.False(t, retried(rejection), rejection)
 		}
-		require.False(t, retried(rpctypes.ErrGRPCInvalidAuthToken))
 	})
 }

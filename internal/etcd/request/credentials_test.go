@@ -232,3 +232,18 @@ func TestNewFromClient_SlowStart(t *testing.T) {
 		})
 	}
 }
+
+// If the program attaches an auth token that stays invalid, the error is no timeout.
+func TestNewFromConfig_OwnAuthTokenIsInvalid(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		config := newWorld(t, all...).config(all...)
+		config.Username, config.Password = "", ""
+		reject := func(context.Context, string, any, any, *grpc.ClientConn, grpc.UnaryInvoker, ...grpc.CallOption) error {
+			return rpctypes.ErrGRPCInvalidAuthToken
+		}
+
+		_, err := locker.NewFromConfig(t.Context(), intercepted(config, reject), ttl)
+		require.ErrorIs(t, err, rpctypes.ErrInvalidAuthToken)
+		require.NotErrorIs(t, err, locker.ErrNoAnswer)
+	})
+}
