@@ -20,7 +20,7 @@ import (
 // An opener connects to single endpoints, each through a new etcd client. That client has no
 // password, and neither sends nor repeats any request of its own accord.
 type opener struct {
-	config clientv3.Config // has at least one endpoint
+	config clientv3.Config // its first endpoint stands in for those that clientv3.New rejects
 }
 
 // newOpener returns an opener whose connections have the given transport credentials, whatever the

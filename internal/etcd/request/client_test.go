@@ -333,10 +333,17 @@ func TestClient_UnusualEndpoints(t *testing.T) {
 		eachWay(t, func(t *testing.T, w *world, create way) {
 			listener, _ := w.listeners.Load("b")
 			w.listeners.Store(address, listener)
-			c, _ := create(w, context.Background(), w.config("a", "mis\ttyped", "", endpoint))
+			c, etcd := create(w, context.Background(), w.config("a", "mis\ttyped", "", endpoint))
 
 			w.stop["a"]()
 			require.NoError(t, work(c), "%q", endpoint)
+
+			if etcd != nil {
+				etcd.SetEndpoints(endpoint)
+				later, err := locker.NewFromClient(t.Context(), etcd, ttl)
+				require.NoError(t, err, "%q has become the first", endpoint)
+				require.NoError(t, later.Close())
+			}
 		})
 	}
 }
