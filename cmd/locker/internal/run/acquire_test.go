@@ -33,7 +33,7 @@ func TestAcquirer_UnresponsiveEtcd(t *testing.T) {
 }
 
 // With -try, a run reports when a detached lock expires. If the job is overdue, it doesn't blame a
-// hung holder.
+// hung holder, even after a wait.
 func TestAcquirer_Detached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
@@ -52,6 +52,12 @@ func TestAcquirer_Detached(t *testing.T) {
 		require.NoError(t, err)
 		run.o.every, run.o.tick = cli.Duration(24*time.Hour), time.Now()
 		require.Regexp(t, `expires in \w+; the job is overdue: it last succeeded for tick `, run.Wait(0).Error())
+
+		waiting, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		run.ctx = waiting
+		run.o.try = false
+		require.ErrorContains(t, run.Wait(0), `held by "ops"; the job is overdue`)
 	})
 }
 
