@@ -1,20 +1,25 @@
 // Command busy checks that CPU-starved processes keep their locks. It starts an etcd server and
-// several processes. Each acquires a lock with a 15 s TTL, and then saturates every CPU with 300
-// goroutines. The command exits with status 1 if any lock is lost.
+// several processes. Each acquires a lock with a 15 s TTL, and then saturates every CPU. The
+// command exits with status 1 if any lock is lost. It also does if nearly all keepalives wait for a
+// CPU inside gRPC, which uses up the margin that a busier process needs.
 //
 //	go run -C tests ./busy
 package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
 	"os"
 	"os/exec"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
@@ -22,15 +27,33 @@ import (
 )
 
 const (
-	goroutines = 300
-	ttl        = 15 // seconds
+	ttl = 15 // seconds
+
+	// promisedLoad is a number of busy goroutines per CPU. Go preempts each after about 20 ms, so
+	// they wait about 1.6 s for their next turn. The manual's limit is 2 s.
+	promisedLoad = 80
+
+	// maxSendDelay is longer than the operating system makes a thread wait, and much shorter than a
+	// turn of all busy goroutines.
+	maxSendDelay = 400 * time.Millisecond
+
+	// maxDelayed is the share of keepalives that may take longer. It is about 0.5 with the padding
+	// that makes gRPC flush them, and 0.9 without.
+	maxDelayed = 0.75
 )
 
+// An outcome is what a process prints, as JSON, if it has kept its lock.
+type outcome struct {
+	Margin        time.Duration // the closest that the lock came to its loss
+	Sent, Delayed int64         // keepalives
+}
+
 var (
-	processes = flag.Int("processes", 5, "how many starved processes to run at once")
-	members   = flag.Int("members", 1, "size of the etcd cluster")
-	length    = flag.Duration("for", 40*time.Second, "how long the processes are busy")
-	endpoints = flag.String("hold", "", "be one of the processes, and use these comma-separated `endpoints`")
+	processes  = flag.Int("processes", 5, "how many starved processes to run at once")
+	goroutines = flag.Int("goroutines", promisedLoad, "busy goroutines per CPU in each process")
+	members    = flag.Int("members", 1, "size of the etcd cluster")
+	length     = flag.Duration("for", 40*time.Second, "how long the processes are busy")
+	endpoints  = flag.String("hold", "", "be one of the processes, and use these comma-separated `endpoints`")
 )
 
 func main() {
@@ -54,21 +77,49 @@ func runAll(ctx context.Context) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, cluster.Close()) }()
+
+	args := []string{"-for", length.String(), "-goroutines", fmt.Sprint(*goroutines), "-hold", strings.Join(cluster.Endpoints(), ",")}
+	outcomes := make([]outcome, *processes)
 	var failed atomic.Int64
-	syncutil.For(*processes, *processes, func(int) {
-		cmd := exec.CommandContext(ctx, self, "-for", length.String(), "-hold", strings.Join(cluster.Endpoints(), ","))
-		if cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr; cmd.Run() != nil {
+	syncutil.For(*processes, *processes, func(i int) {
+		cmd := exec.CommandContext(ctx, self, args...)
+		cmd.Stderr = os.Stderr
+		output, err := cmd.Output()
+		if err == nil {
+			err = json.Unmarshal(output, &outcomes[i])
+		}
+		if err != nil {
 			failed.Add(1)
 		}
 	})
 	if n := failed.Load(); n > 0 {
 		return fmt.Errorf("%d of %d processes failed", n, *processes)
 	}
+	return judge(outcomes)
+}
+
+// judge prints a summary, and returns an error if too many keepalives were delayed. One process
+// sends too few of them to tell.
+func judge(outcomes []outcome) error {
+	total := outcome{Margin: ttl * time.Second}
+	for _, o := range outcomes {
+		total.Margin = min(total.Margin, o.Margin)
+		total.Sent += o.Sent
+		total.Delayed += o.Delayed
+	}
+
+	fmt.Printf("No lock came closer to its loss than %v. %d of %d keepalives waited for a CPU inside gRPC.\n",
+		total.Margin.Round(100*time.Millisecond), total.Delayed, total.Sent)
+	if float64(total.Delayed) >= maxDelayed*float64(total.Sent) {
+		return errors.New("too few keepalives left their process immediately")
+	}
 	return nil
 }
 
 func hold(ctx context.Context) error {
-	client, err := locker.New(strings.Split(*endpoints, ","), 5, ttl, ctx)
+	var keepalives sendTimer
+	config := clientv3.Config{Endpoints: strings.Split(*endpoints, ","), DialOptions: keepalives.dialOptions()}
+	client, err := locker.NewFromConfig(ctx, config, ttl)
 	if err != nil {
 		return err
 	}
@@ -76,20 +127,22 @@ func hold(ctx context.Context) error {
 	if report.Err != nil {
 		return report.Err
 	}
+
 	var work atomic.Int64
-	for range goroutines {
+	for range *goroutines * runtime.GOMAXPROCS(0) {
 		go func() { // runs until the process exits
 			for work.Add(1) != 0 {
 			}
 		}()
 	}
-	began, least := time.Now(), report.Remaining()
-	for ; time.Since(began) < *length; time.Sleep(ttl * time.Second / 100) {
+
+	least := report.Remaining()
+	for began := time.Now(); time.Since(began) < *length; time.Sleep(ttl * time.Second / 100) {
 		if err := report.Cause(); err != nil {
 			return fmt.Errorf("after %v: %w", time.Since(began).Round(time.Second), err)
 		}
 		least = min(least, report.Remaining())
 	}
-	fmt.Printf("%d goroutines were busy for %v. The lock was never closer to its loss than %v.\n", goroutines, *length, least.Round(100*time.Millisecond))
-	return nil
+
+	return json.NewEncoder(os.Stdout).Encode(outcome{Margin: least, Sent: keepalives.sent.Load(), Delayed: keepalives.delayed.Load()})
 }
