@@ -1,7 +1,8 @@
 // Command cluster runs a real etcd cluster on free loopback ports, with one process per member, for
 // tests that inject failures.
 //
-//	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T] [-partitions] [-delay T] [-split-http] [-- etcd's own flags]
+//	cluster [-members 3] [-etcd a,b,c] [-dir D] [-heartbeat T] [-election T]
+//		[-partitions] [-delay T] [-split-http] [-- etcd's own flags]
 //
 // Without -etcd, the members run the binary named by LOCKER_ETCD, or else the built-in etcd.
 //

@@ -60,8 +60,9 @@ func (s *Session) check() {
 // that request has returned.
 //
 // Config.AuthToken may be dead from the start, and [Session.Suspect] is too slow for a constructor,
-// which has only one timeout. So until etcd has responded for the first time, Guard checks that auth
-// token as soon as a request hangs. If it is dead, Guard cancels the request, whose retry logs in.
+// which has only one timeout. So until etcd has responded for the first time, Guard checks that
+// auth token whenever a request hangs. If it is dead, Guard cancels the request, and the retry logs
+// in.
 func (s *Session) Guard(ctx context.Context, t *Token) (_ context.Context, done func()) {
 	inherited := t != nil && t.receivedAt.IsZero()
 	if !inherited || s.config.Members.HasHeard() {

@@ -80,8 +80,8 @@ func setJWT[T clientv3.Client | clientv3.Config](t *testing.T, owner *T, jwt str
 	field.SetString(jwt)
 }
 
-// The client retries whatever clientv3 retries. To both, a client that etcd knows by its certificate
-// is simply one without a password.
+// The client retries whatever clientv3 retries. To both, a client that etcd knows by its
+// certificate is simply one without a password.
 func TestClient_RetriesLikeClientv3(t *testing.T) {
 	rejections := []error{
 		rpctypes.ErrGRPCAuthOldRevision,
