@@ -26,7 +26,8 @@ import (
 type fixture struct {
 	*Session
 	pb.AuthClient
-	hung        bool  // probes get no response
+	hung        bool // probes get no response
+	probeTime   time.Duration
 	ignoreFirst int64 // how many initial logins hang
 	requests    atomic.Int64
 	err         error // if set, logins fail with this error
@@ -40,6 +41,7 @@ func newFixture(t *testing.T) *fixture {
 		Endpoints: func() []string { return []string{"a"} },
 		Dial:      func(string, bool) (member.Connection, error) { return member.Connection{Auth: f}, nil },
 		Probe: func(ctx context.Context, _ *member.Route) (member.Reply, error) {
+			syncutil.Sleep(ctx, f.probeTime)
 			if f.hung {
 				<-ctx.Done()
 			}
@@ -142,6 +144,21 @@ func TestAwait_SlowLogin(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, 3, f.requests.Load())
 	})
+}
+
+// While even probes are slow, a login is probably still waiting for its turn.
+func TestAwait_LongBurst(t *testing.T) {
+	for probeTime, want := range map[time.Duration]time.Duration{0: startOverAfter, 2 * time.Second: maxLoginWait} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFixture(t)
+			f.ignoreFirst = 2 // the login and its backstop
+			f.probeTime = probeTime
+
+			began := time.Now()
+			f.requireToken(t, "token 3")
+			require.Equal(t, want+time.Second, time.Since(began))
+		})
+	}
 }
 
 func TestAwait_BacksOffIfThePasswordIsWrong(t *testing.T) {

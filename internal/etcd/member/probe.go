@@ -107,6 +107,15 @@ func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeade
 	return a, ctx.Err()
 }
 
+// ProbesAreQuick reports whether a recent round of probes has had a response without a stall. If
+// so, etcd is neither down nor working through a long burst of logins; see [burstRatio].
+func (s *Set) ProbesAreQuick() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	recent := time.Since(s.first.arrived) < probeTimeout
+	return recent && s.first.took() < usualStall
+}
+
 // patrol periodically follows changes of the endpoints, logs which members the client avoids, and
 // probes those. It sends nothing while all members are healthy.
 func (s *Set) patrol() {
