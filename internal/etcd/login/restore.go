@@ -63,7 +63,7 @@ func (s *Session) check() {
 // which has only one timeout. So until etcd has responded for the first time, Guard checks that
 // auth token whenever a request hangs. If it is dead, Guard cancels the request, and the retry logs
 // in.
-func (s *Session) Guard(ctx context.Context, t *Token) (_ context.Context, done func()) {
+func (s *Session) Guard(ctx context.Context, t *AuthToken) (_ context.Context, done func()) {
 	inherited := t != nil && t.receivedAt.IsZero()
 	if !inherited || s.config.Members.HasHeard() {
 		return ctx, func() {}
@@ -81,7 +81,7 @@ func (s *Session) Guard(ctx context.Context, t *Token) (_ context.Context, done 
 
 // isDeadAtStart is like [Session.isDead] for a client that has just sent its first request, which
 // has the given context. That request and the probes take the place of the first one in isDead.
-func (s *Session) isDeadAtStart(ctx context.Context, t *Token) bool {
+func (s *Session) isDeadAtStart(ctx context.Context, t *AuthToken) bool {
 	// These waits leave at least two fifths of the timeout for the login and the retry.
 	silence := min(s.config.Timeout*2/5, SuspectAfter)
 	lastChance := min(s.config.Timeout/5, checkTimeout)
@@ -105,14 +105,14 @@ func (s *Session) isDeadAtStart(ctx context.Context, t *Token) bool {
 // Overload alone can't produce that result, because the request without the auth token is the more
 // expensive one. It is a login without a user name, which etcd rejects after a quorum read, without
 // checking a password. The request with the auth token is a read that a member serves locally.
-func (s *Session) isDead(t *Token) bool {
+func (s *Session) isDead(t *AuthToken) bool {
 	return !s.respondsWith(t, checkTimeout) && s.respondsWithoutToken() && !s.respondsWith(t, checkTimeout)
 }
 
 // respondsWith reports whether a request with the auth token gets a response, even a rejection,
 // within the timeout. Only the clock can tell: etcd rejects a dead auth token at the request's
 // deadline, and that rejection may arrive before the client's own timer fires.
-func (s *Session) respondsWith(t *Token, timeout time.Duration) bool {
+func (s *Session) respondsWith(t *AuthToken, timeout time.Duration) bool {
 	limit := retry.Limit{Ctx: s.config.Life, Deadline: time.Now().Add(timeout)}
 	retry.Do(limit, &retry.Sender{Members: s.config.Members}, func(ctx context.Context, on *member.Route) (struct{}, error) {
 		_, err := on.KV.Txn(ctx, &pb.TxnRequest{}, t.Attach()...)

@@ -268,7 +268,7 @@ func TestCheck_Denial(t *testing.T) {
 		f := newFixture(t)
 		f.requireToken(t, "token 1")
 		time.Sleep(maxGrace)
-		for _, used := range []*Token{f.Known(), nil} {
+		for _, used := range []*AuthToken{f.Known(), nil} {
 			err := f.Check(used, nil, rpctypes.ErrGRPCPermissionDenied)
 			require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
 			require.False(t, failure.Classify(err).Transient)
@@ -369,7 +369,7 @@ func TestIsDead_RejectedAtTheDeadline(t *testing.T) {
 
 // An interceptor may log its call options.
 func TestAttach_HidesTheAuthToken(t *testing.T) {
-	token := Token{option: bearerOf("secret")}
+	token := AuthToken{option: bearerOf("secret")}
 	options := token.Attach()
 	creds := options[0].(grpc.PerRPCCredsCallOption).Creds
 	for _, verb := range []string{"%v", "%+v", "%#v", "%s"} {

@@ -29,10 +29,10 @@ func (s *Set) Overdue(m Message) time.Duration {
 	delay := s.cautiousDelay()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if m.On == nil {
-		m.On = slices.MinFunc(s.routes, byReach)
+	if m.Route == nil {
+		m.Route = slices.MinFunc(s.routes, byReach)
 	}
-	return overdue(m, m.On.distance, delay)
+	return overdue(m, m.Route.distance, delay)
 }
 
 // Expect starts a Watchdog, which the caller must stop when the response arrives. If the message
@@ -111,7 +111,7 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 
 // evidence returns what is known now, and a channel that is closed when more is known.
 func (w *Watchdog) evidence() (evidence, <-chan struct{}) {
-	s, on := w.set, w.message.On
+	s, on := w.set, w.message.Route
 	v := evidence{delay: s.Delay(), overdue: w.Overdue, termThen: w.term, term: s.config.Term()}
 	s.mu.Lock()
 	defer s.mu.Unlock()

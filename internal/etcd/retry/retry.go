@@ -115,7 +115,7 @@ func (r *request[T]) run(resends int) {
 			first := resends == 0 && backoff == failure.MinBackoff
 			value, resent, err = r.attempt(m, first, backoff < failure.MaxBackoff)
 		}
-		if retry := r.settle(m.On, value, err); !retry || resent {
+		if retry := r.settle(m.Route, value, err); !retry || resent {
 			return
 		}
 		failure.BackOff(r.ctx, err, backoff)
@@ -143,7 +143,7 @@ func (r *request[T]) begin(resends int) (member.Message, error) {
 	r.pending++
 	now := time.Now()
 	deadline, _ := r.ctx.Deadline()
-	return member.Message{Kind: r.Kind, On: on, Sent: now, Limit: cmp.Or(r.Urgency, deadline.Sub(now)), Resends: resends, Backstopped: r.backstopped}, nil
+	return member.Message{Kind: r.Kind, Route: on, Sent: now, Limit: cmp.Or(r.Urgency, deadline.Sub(now)), Resends: resends, Backstopped: r.backstopped}, nil
 }
 
 // attempt sends the request once. It also reports whether the request has been resent meanwhile.
@@ -155,10 +155,10 @@ func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value
 	if requireLeader && (!first || watchdog.Overdue >= requireLeaderAfter) {
 		ctx = clientv3.WithRequireLeader(ctx)
 	}
-	value, err = r.send(ctx, m.On)
+	value, err = r.send(ctx, m.Route)
 	if took := time.Since(m.Sent); err == nil && !m.Kind.IsLogin() {
 		members.Learn(took, delay)
-		members.Measure(m.On, took)
+		members.Measure(m.Route, took)
 	}
 	return value, watchdog.Stop(), err
 }
@@ -221,7 +221,7 @@ func (r *request[T]) ruleOut(route *member.Route) (othersRemain bool) {
 func (r *request[T]) resend(earlier member.Message, backstop bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tried, r.backstopped = r.tried.With(earlier.On), r.backstopped || backstop
+	r.tried, r.backstopped = r.tried.With(earlier.Route), r.backstopped || backstop
 	if r.ctx.Err() == nil {
 		r.Members.Resent()
 		r.others.Go(func() { r.run(earlier.Resends + 1) })
