@@ -42,11 +42,11 @@ type health struct {
 	state   connectivity.State
 	retired bool // the route has been replaced, or its endpoint removed
 
-	pending   int           // probes in flight
-	asked     time.Time     // when the oldest round without a response began; zero if there is none
-	overtaken time.Time     // when another member responded to that round or a later one, or zero
-	tolerance time.Duration // counted from overtaken
-	answer    answer        // the most recent
+	pending     int           // probes in flight
+	silentSince time.Time     // when the oldest round without a response began; zero if there is none
+	overtakenAt time.Time     // when another member responded to that round or a later one, or zero
+	tolerance   time.Duration // counted from overtaken
+	latest      response      // the most recent
 
 	rejection  error     // from a learner or a proxy; nil after a response or a reconnection
 	rejectedAt time.Time // when a probe got that error
@@ -54,20 +54,20 @@ type health struct {
 	strikes  int       // how many timely responses the member needs to be used again
 	badSince time.Time // when strikes became positive
 
-	proxy   bool      // different members have recently responded on one connection
-	member  uint64    // the member that last responded on the current connection, or 0
-	repeats int       // how many times in a row it has responded again
-	partial time.Time // since when some probes have had a response while others have not, or zero
+	proxy        bool      // different members have recently responded on one connection
+	member       uint64    // the member that last responded on the current connection, or 0
+	repeats      int       // how many times in a row it has responded again
+	partialSince time.Time // since when some probes have had a response while others have not, or zero
 }
 
-// An answer is a response to a probe.
-type answer struct {
+// An response is a response to a probe.
+type response struct {
 	Reply
 	sent, arrived time.Time
-	elected       time.Time // when etcd rejected an attempt because its leader had changed, or zero
+	electedAt     time.Time // when etcd rejected an attempt because its leader had changed, or zero
 }
 
-func (a answer) took() time.Duration { return a.arrived.Sub(a.sent) }
+func (a response) took() time.Duration { return a.arrived.Sub(a.sent) }
 
 // A rank orders the routes for a new message, lowest first.
 type rank int
@@ -86,7 +86,7 @@ func (h *health) rank() rank {
 		return connecting
 	case h.state != connectivity.Ready:
 		return unreachable
-	case !h.overtaken.IsZero():
+	case !h.overtakenAt.IsZero():
 		return silent
 	case h.strikes > 0:
 		return recovering
@@ -97,14 +97,14 @@ func (h *health) rank() rank {
 // lateBy returns how long ago the member's tolerance ran out. The result is negative if it hasn't.
 // A member is never late merely because it is far away.
 func (h *health) lateBy(now time.Time) time.Duration {
-	if h.overtaken.IsZero() {
+	if h.overtakenAt.IsZero() {
 		return -1
 	}
-	return now.Sub(later(h.overtaken.Add(h.tolerance), h.asked.Add(h.reach())))
+	return now.Sub(later(h.overtakenAt.Add(h.tolerance), h.silentSince.Add(h.travelTime())))
 }
 
 // quick reports whether the most recent response took little more than a network round trip.
-func (h *health) quick() bool { return h.answer.took() < minTolerance+h.distance }
+func (h *health) quick() bool { return h.latest.took() < minTolerance+h.minLatency }
 
 // superseded reports whether a stream should leave the route, given the best rank of any route.
 func (h *health) superseded(best rank, now time.Time) bool {
@@ -120,7 +120,7 @@ func (h *health) bad(now time.Time) bool {
 // only route, and best is the best rank of any route.
 func (h *health) probesDue(single bool, best rank) int {
 	switch {
-	case h.pending > 0 && !h.asked.IsZero(), h.rank() >= connecting && best < connecting:
+	case h.pending > 0 && !h.silentSince.IsZero(), h.rank() >= connecting && best < connecting:
 		return 0
 	case single || h.proxy:
 		return 3
@@ -128,55 +128,55 @@ func (h *health) probesDue(single bool, best rank) int {
 	return 1
 }
 
-// afterAsking returns the health after the route has been sent n probes.
-func (h health) afterAsking(n int, now time.Time) health {
-	if h.pending += n; h.asked.IsZero() && n > 0 {
-		h.asked = now
+// afterProbesSent returns the health after the route has been sent n probes.
+func (h health) afterProbesSent(n int, now time.Time) health {
+	if h.pending += n; h.silentSince.IsZero() && n > 0 {
+		h.silentSince = now
 	}
 	return h
 }
 
-// afterProbe returns the health after one of the route's probes has ended, with or without a
+// afterProbeEnd returns the health after one of the route's probes has ended, with or without a
 // response.
-func (h health) afterProbe() health {
+func (h health) afterProbeEnd() health {
 	if h.pending--; h.pending == 0 {
-		h.partial = time.Time{}
+		h.partialSince = time.Time{}
 	}
 	return h
 }
 
-// afterAnswer returns the health after the route has responded to a probe. A member that is
+// afterProbeResponse returns the health after the route has responded to a probe. A member that is
 // slightly late once needs only one timely response, because a single lost packet can cause that.
-func (h health) afterAnswer(a answer) health {
+func (h health) afterProbeResponse(a response) health {
 	h = h.afterMember(a.Member)
 	h.rejection = nil
-	if h.pending > 1 && h.partial.IsZero() {
-		h.partial = a.arrived
+	if h.pending > 1 && h.partialSince.IsZero() {
+		h.partialSince = a.arrived
 	}
-	if !a.sent.After(h.answer.sent) && h.asked.IsZero() { // not the first response to its round
+	if !a.sent.After(h.latest.sent) && h.silentSince.IsZero() { // not the first response to its round
 		return h
 	}
 	switch late := h.lateBy(a.arrived); {
 	case late < 0:
 		h.strikes = max(0, h.strikes-1)
-	case a.sent.After(h.asked) && a.took() < minTolerance+h.distance: // earlier probes timed out
+	case a.sent.After(h.silentSince) && a.took() < minTolerance+h.minLatency: // earlier probes timed out
 		h.strikes = readmitAfter - 1
 	case h.strikes > 0:
 		h.strikes = readmitAfter
 	case late < usualStall:
 		h.strikes, h.badSince = 1, a.arrived
 	default:
-		h.strikes, h.badSince = readmitAfter, h.overtaken
+		h.strikes, h.badSince = readmitAfter, h.overtakenAt
 	}
 	h.speed = h.speed.afterProbe(a.took())
-	h.answer, h.asked, h.overtaken = a, time.Time{}, time.Time{}
+	h.latest, h.silentSince, h.overtakenAt = a, time.Time{}, time.Time{}
 	return h
 }
 
 // afterRejection returns the health after a probe has failed with a [failure.WrongEndpoint] error.
 // The route stays silent, so the client avoids it as soon as another responds.
 func (h health) afterRejection(err error, now time.Time) health {
-	if h.asked.IsZero() {
+	if h.silentSince.IsZero() {
 		return h // a proxy has passed another probe of this round to a member that responded
 	}
 	h.rejection = err
@@ -209,24 +209,24 @@ func (h health) afterMember(id uint64) health {
 	return h
 }
 
-// afterOther returns the health after another route has responded to a probe. The tolerance is four
+// afterOtherResponse returns the health after another route has responded to a probe. The tolerance is four
 // times that probe's latency, because a follower needs three network round trips where the etcd
 // leader needs one.
-func (h health) afterOther(a answer, delay time.Duration) health {
-	if !h.asked.IsZero() && h.overtaken.IsZero() && !a.sent.Before(h.asked) {
-		h.overtaken, h.tolerance = a.arrived, tolerance(a, delay)
+func (h health) afterOtherResponse(a response, delay time.Duration) health {
+	if !h.silentSince.IsZero() && h.overtakenAt.IsZero() && !a.sent.Before(h.silentSince) {
+		h.overtakenAt, h.tolerance = a.arrived, tolerance(a, delay)
 	}
 	return h
 }
 
-func tolerance(first answer, delay time.Duration) time.Duration {
+func tolerance(first response, delay time.Duration) time.Duration {
 	return min(max(minTolerance, 4*first.took(), delay/2), maxWait)
 }
 
 // gap returns the time between the first response to a round and the next round. The slower the
 // probes are, the fewer the client sends. One slow probe has little effect unless requests have
 // been slow too, because it may have waited for an election.
-func gap(first answer, delay time.Duration, now time.Time) time.Duration {
+func gap(first response, delay time.Duration, now time.Time) time.Duration {
 	if now.Sub(first.arrived) > probeTimeout { // says nothing about the present
 		return 0
 	}
@@ -248,11 +248,11 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 	case h.rejection != nil:
 		return now.Sub(lastRound) >= rejectedRecheck
 	case h.rank() != silent && h.rank() != recovering:
-		return h.rank() == healthy && h.latency == 0 && h.passed > 0
+		return h.rank() == healthy && h.latency == 0 && h.bypassed > 0
 	case h.strikes == readmitAfter:
 		since = h.badSince
 	case h.rank() == silent:
-		since = h.overtaken
+		since = h.overtakenAt
 	}
 	return now.Sub(lastRound) >= min(lastRound.Sub(since), maxRecheck)
 }

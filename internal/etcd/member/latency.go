@@ -9,7 +9,7 @@ import (
 type responseTracker struct {
 	mu           sync.Mutex    // guards the fields below
 	latency      time.Duration // moving average
-	fastest      time.Duration // lowest recent latency, which approximates the network round trip
+	minLatency   time.Duration // lowest recent latency, which approximates the network round trip
 	lastResponse time.Time     // zero until the first response
 	lastProbe    time.Time     // when a probe last got a response
 	lastLogin    time.Time     // when the most recent login began
@@ -59,10 +59,10 @@ func (r *responseTracker) Learn(took, delay time.Duration) {
 		weight = 2
 	}
 	r.latency += (min(took, 4*delay) - r.latency) / weight
-	if r.fastest == 0 || took < r.fastest {
-		r.fastest = took
+	if r.minLatency == 0 || took < r.minLatency {
+		r.minLatency = took
 	}
-	r.fastest += (took - r.fastest) / 256 // drifts upward, in case the network has become slower
+	r.minLatency += (took - r.minLatency) / 256 // drifts upward, in case the network has become slower
 }
 
 // SinceResponse returns the time since etcd last responded.
@@ -89,7 +89,7 @@ func (r *responseTracker) Unresponsive(since time.Time) bool {
 	// Even a healthy cluster takes a while to check a password.
 	silence = min(silence, time.Since(r.lastLogin)-loginTime)
 	// The moving average starts out too low, so the lowest recent latency serves as a floor.
-	return silence > max(minOverdue, 4*max(r.latency, r.fastest))
+	return silence > max(minOverdue, 4*max(r.latency, r.minLatency))
 }
 
 // Delay returns a generous estimate of how long a request takes: four times the usual latency, and
@@ -128,5 +128,5 @@ func (r *responseTracker) HasHeard() bool {
 func (r *responseTracker) Pipeline() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return int(r.fastest / max(time.Millisecond, r.latency-r.fastest))
+	return int(r.minLatency / max(time.Millisecond, r.latency-r.minLatency))
 }

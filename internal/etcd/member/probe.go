@@ -17,22 +17,22 @@ import (
 // 3.7 counts a canceled request as a failed RPC.
 const probeTimeout = 10 * time.Second
 
-// ask sends a round of probes, on behalf of a message with the given limit. If the gap after the
+// sendRound sends a round of probes, on behalf of a message with the given limit. If the gap after the
 // last round isn't over, it sends nothing and returns the time that remains.
-func (s *Set) ask(limit time.Duration) (wait time.Duration) {
+func (s *Set) sendRound(limit time.Duration) (wait time.Duration) {
 	delay, now := s.Delay(), time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	gap, best := gap(s.first, delay, now), s.bestRank()
+	gap, best := gap(s.first, delay, now), s.bestRankLocked()
 	if wait = s.first.arrived.Add(gap).Sub(now); wait > 0 {
 		return wait
 	}
-	for _, on := range s.routes {
-		if on.justRejected(now) {
+	for _, route := range s.routes {
+		if route.justRejected(now) {
 			continue
 		}
-		for range on.probesDue(len(s.routes) == 1, best) {
-			s.startProbe(on, now, false)
+		for range route.probesDue(len(s.routes) == 1, best) {
+			s.startProbeLocked(route, now, false)
 		}
 	}
 	if s.lastRound.Equal(now) && !s.stalling {
@@ -41,34 +41,34 @@ func (s *Set) ask(limit time.Duration) (wait time.Duration) {
 	return 0
 }
 
-// startProbe sends one probe in the background, and records its outcome. It requires mu.
-func (s *Set) startProbe(on *Route, now time.Time, requireLeader bool) {
-	on.health, s.lastRound = on.afterAsking(1, now), now
+// startProbeLocked sends one probe in the background, and records its outcome. It requires mu.
+func (s *Set) startProbeLocked(route *Route, now time.Time, requireLeader bool) {
+	route.health, s.lastRound = route.afterProbesSent(1, now), now
 	s.config.Tasks.Go(func() {
-		ctx, cancel := context.WithTimeout(on.life, probeTimeout)
+		ctx, cancel := context.WithTimeout(route.life, probeTimeout)
 		defer cancel()
-		a, err := s.probe(ctx, on, now, requireLeader)
+		a, err := s.probe(ctx, route, now, requireLeader)
 		delay := s.Delay()
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		if err == nil && !on.retired {
-			s.record(on, a, delay)
+		if err == nil && !route.retired {
+			s.recordLocked(route, a, delay)
 		}
 		if failure.WrongEndpoint(err) {
-			on.health = on.afterRejection(err, time.Now())
+			route.health = route.afterRejection(err, time.Now())
 		}
-		on.health = on.afterProbe()
-		s.notify()
+		route.health = route.afterProbeEnd()
+		s.notifyLocked()
 	})
 }
 
-// record updates every route's health with the response to a probe. It requires mu.
-func (s *Set) record(on *Route, a answer, delay time.Duration) {
-	on.health = on.afterAnswer(a)
+// recordLocked updates every route's health with the response to a probe. It requires mu.
+func (s *Set) recordLocked(route *Route, a response, delay time.Duration) {
+	route.health = route.afterProbeResponse(a)
 	for _, other := range s.routes {
-		other.health = other.afterOther(a, delay)
+		other.health = other.afterOtherResponse(a, delay)
 	}
-	s.elected = later(s.elected, a.elected)
+	s.electedAt = later(s.electedAt, a.electedAt)
 	if a.sent.After(s.first.sent) {
 		s.first = a
 	}
@@ -81,15 +81,15 @@ func (s *Set) record(on *Route, a answer, delay time.Duration) {
 // Without an etcd leader, a probe waits inside etcd, which costs less than polling and reveals the
 // end of an election immediately. If requireLeader is true, the first attempt is rejected instead,
 // so that a request that times out can name the cause.
-func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeader bool) (answer, error) {
-	var a answer
+func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, requireLeader bool) (response, error) {
+	var a response
 	for backoff := failure.MinBackoff; ctx.Err() == nil; backoff = min(2*backoff, failure.MaxBackoff) {
 		attempt := ctx
 		if requireLeader && backoff == failure.MinBackoff {
 			attempt = clientv3.WithRequireLeader(ctx)
 		}
 		s.Sent()
-		reply, err := s.config.Probe(attempt, on)
+		reply, err := s.config.Probe(attempt, route)
 		switch err = failure.Error(err); {
 		case failure.WrongEndpoint(err): // a retry would be rejected too
 			return a, err
@@ -98,7 +98,7 @@ func (s *Set) probe(ctx context.Context, on *Route, sent time.Time, requireLeade
 			s.probed()
 			return a, nil
 		case errors.Is(err, rpctypes.ErrLeaderChanged):
-			a.elected = time.Now()
+			a.electedAt = time.Now()
 		case errors.Is(err, rpctypes.ErrNoLeader):
 			s.Failed(err)
 		}
@@ -123,9 +123,9 @@ func (s *Set) patrol() {
 		if syncutil.Sleep(s.config.Life, minRecheck); s.config.Life.Err() != nil {
 			return
 		}
-		s.sync() // an error leaves the routes as they are
+		s.syncRoutes() // an error leaves the routes as they are
 		if s.review(time.Now()) {
-			s.ask(maxAskInterval)
+			s.sendRound(maxRoundInterval)
 		}
 	}
 }
@@ -135,27 +135,27 @@ func (s *Set) patrol() {
 func (s *Set) review(now time.Time) (recheck bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	best := s.bestRank()
-	for _, on := range s.routes {
-		recheck = recheck || on.recheckDue(s.lastRound, now)
-		if on.spareDue(now) && !on.spared {
+	best := s.bestRankLocked()
+	for _, route := range s.routes {
+		recheck = recheck || route.recheckDue(s.lastRound, now)
+		if route.spareDue(now) && !route.tryingSpare {
 			recheck = true // the old connection must get its chance too
-			s.startSpare(on, probeTimeout)
+			s.startSpareLocked(route, probeTimeout)
 		}
-		switch rank := on.rank(); {
-		case on.logged && rank == healthy:
-			on.logged = false
-			s.config.Log.Info("locker: using etcd member again", "member", on.endpoint)
-		case !on.logged && on.bad(now) && best < rank:
-			on.logged = true
-			s.logAvoided(on)
+		switch rank := route.rank(); {
+		case route.loggedAvoided && rank == healthy:
+			route.loggedAvoided = false
+			s.config.Log.Info("locker: using etcd member again", "member", route.endpoint)
+		case !route.loggedAvoided && route.bad(now) && best < rank:
+			route.loggedAvoided = true
+			s.logAvoidedLocked(route)
 		}
 	}
 	return recheck
 }
 
-// logAvoided logs that the client avoids a member, and why. It requires mu.
-func (s *Set) logAvoided(route *Route) {
+// logAvoidedLocked logs that the client avoids a member, and why. It requires mu.
+func (s *Set) logAvoidedLocked(route *Route) {
 	log := func(cause string, err error) {
 		args := []any{"member", route.endpoint, "cause", cause}
 		if err != nil {
@@ -181,13 +181,15 @@ func (s *Set) Drain(ctx context.Context) {
 	delay := s.Delay()
 	var end time.Time
 	s.mu.Lock()
-	for _, on := range s.routes {
-		if on.pending > 0 {
-			end = later(end, later(on.asked, on.partial).Add(max(minTolerance, delay, on.reach())))
+	for _, route := range s.routes {
+		if route.pending > 0 {
+			end = later(end, later(route.silentSince, route.partialSince).Add(max(minTolerance, delay, route.travelTime())))
 		}
 	}
 	s.mu.Unlock()
 	ctx, cancel := context.WithDeadline(ctx, end)
 	defer cancel()
-	s.await(ctx, func() bool { return !slices.ContainsFunc(s.routes, func(on *Route) bool { return on.pending > 0 }) })
+	s.await(ctx, func() bool {
+		return !slices.ContainsFunc(s.routes, func(route *Route) bool { return route.pending > 0 })
+	})
 }

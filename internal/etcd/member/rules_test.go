@@ -34,7 +34,7 @@ func newScene(routes int, kind Kind, limit time.Duration) *scene {
 	s := &scene{message: Message{Kind: kind, Sent: start, Limit: limit}, delay: minOverdue, term: 1}
 	for range routes {
 		on := &Route{}
-		on.state, on.speed = connectivity.Ready, on.afterResponse(ms)
+		on.state, on.speed = connectivity.Ready, on.afterRequest(ms)
 		s.routes = append(s.routes, on)
 	}
 	return s
@@ -42,17 +42,17 @@ func newScene(routes int, kind Kind, limit time.Duration) *scene {
 
 // round sends a round of probes at the given time.
 func (s *scene) round(sent time.Duration) {
-	best := s.bestRank()
+	best := s.bestRankLocked()
 	for _, on := range s.routes {
-		on.health = on.afterAsking(on.probesDue(len(s.routes) == 1, best), at(sent))
+		on.health = on.afterProbesSent(on.probesDue(len(s.routes) == 1, best), at(sent))
 	}
 }
 
 // respond delivers the response to a probe.
 func (s *scene) respond(route int, sent, arrived time.Duration, r Reply) {
 	on := s.routes[route]
-	s.record(on, answer{Reply: r, sent: at(sent), arrived: at(arrived)}, s.delay)
-	on.health = on.afterProbe()
+	s.recordLocked(on, response{Reply: r, sent: at(sent), arrived: at(arrived)}, s.delay)
+	on.health = on.afterProbeEnd()
 }
 
 // probe sends a round, to which the given routes respond after the same time, in Raft term 1.
@@ -66,8 +66,8 @@ func (s *scene) probe(sent, took time.Duration, routes ...int) {
 func (s *scene) resendAt() time.Duration {
 	own := s.routes[0]
 	v := evidence{
-		own: own.health, better: s.bestRank() < own.rank(), single: len(s.routes) == 1, first: s.first, elected: s.elected,
-		delay: s.delay, overdue: overdue(s.message, own.distance, s.delay), termThen: s.term, term: max(s.term, s.first.Term),
+		own: own.health, hasBetterRoute: s.bestRankLocked() < own.rank(), onlyRoute: len(s.routes) == 1, first: s.first, electedAt: s.electedAt,
+		delay: s.delay, overdue: overdue(s.message, own.minLatency, s.delay), termWhenSent: s.term, term: max(s.term, s.first.Term),
 	}
 	if resendAt, _ := v.resendAt(s.message); !resendAt.IsZero() {
 		return resendAt.Sub(start)
@@ -113,7 +113,7 @@ func TestRules(t *testing.T) {
 		{"member reconnecting, short deadline", 3, Request, 200 * ms, inState(connectivity.Connecting), 50 * ms, true},
 		{"member down, and gRPC waits for it", 3, Request, timeout, inState(connectivity.TransientFailure), 100 * ms, true},
 		{"only member reconnecting", 1, Request, timeout, inState(connectivity.Connecting), never, false},
-		{"member far away", 3, Request, timeout, func(s *scene) { s.routes[0].distance = 300 * ms; s.probe(25*ms, ms, 1, 2) }, 600 * ms, true},
+		{"member far away", 3, Request, timeout, func(s *scene) { s.routes[0].minLatency = 300 * ms; s.probe(25*ms, ms, 1, 2) }, 600 * ms, true},
 		{"member slower than the others within the tolerance", 3, Request, timeout, func(s *scene) {
 			s.probe(25*ms, ms, 1, 2)
 			s.respond(0, 25*ms, 115*ms, Reply{Member: 1, Term: 1})
@@ -142,7 +142,7 @@ func TestRules(t *testing.T) {
 		{"election after three resends", 3, Request, timeout, func(s *scene) { s.message.Resends = 3; election(25*ms, 2)(s) }, 200 * ms, false},
 		{"election that only the first response reveals", 3, Request, timeout, func(s *scene) {
 			s.round(25 * ms)
-			s.record(s.routes[1], answer{sent: at(25 * ms), elected: at(30 * ms), arrived: at(40 * ms)}, s.delay)
+			s.recordLocked(s.routes[1], response{sent: at(25 * ms), electedAt: at(30 * ms), arrived: at(40 * ms)}, s.delay)
 			s.respond(0, 25*ms, 41*ms, Reply{})
 		}, 25 * ms, false},
 		{"election, probes denied", 3, Request, timeout, election(25*ms, 0), 25 * ms, false},
@@ -199,7 +199,7 @@ func TestRules(t *testing.T) {
 			s := newScene(row.routes, row.kind, row.limit)
 			row.events(s)
 			assert.Equal(t, row.resend, s.resendAt())
-			assert.Equal(t, row.avoided, s.bestRank() < s.routes[0].rank())
+			assert.Equal(t, row.avoided, s.bestRankLocked() < s.routes[0].rank())
 		})
 	}
 }
@@ -230,7 +230,7 @@ func TestReadmission(t *testing.T) {
 			}
 			on := s.routes[0]
 			assert.Equal(t, row.avoided, on.rank() != healthy, "avoided")
-			assert.Equal(t, row.avoided, on.superseded(s.bestRank(), at(now)), "streams move")
+			assert.Equal(t, row.avoided, on.superseded(s.bestRankLocked(), at(now)), "streams move")
 			assert.Equal(t, row.avoided, on.recheckDue(at(now-minRecheck), at(now)), "probed again")
 			assert.Equal(t, row.bad, on.bad(at(now)), "logged")
 		})
@@ -243,7 +243,7 @@ func TestSuperseded_NeedsAHealthyRoute(t *testing.T) {
 	s := newScene(2, Watch, time.Second)
 	s.probe(0, ms, 1)
 	s.respond(0, 0, 2*time.Second, Reply{})
-	leaves := func() bool { return s.routes[0].superseded(s.bestRank(), at(2*time.Second)) }
+	leaves := func() bool { return s.routes[0].superseded(s.bestRankLocked(), at(2*time.Second)) }
 	require.True(t, leaves())
 	s.routes[1].state = connectivity.TransientFailure
 	require.False(t, leaves())
@@ -283,7 +283,7 @@ func TestOverdue(t *testing.T) {
 }
 
 func TestGap(t *testing.T) {
-	took := func(d time.Duration) answer { return answer{sent: start, arrived: at(d)} }
+	took := func(d time.Duration) response { return response{sent: start, arrived: at(d)} }
 	assert.Equal(t, minOverdue/2, gap(took(ms), minOverdue, start), "fast network")
 	assert.Equal(t, 400*ms, gap(took(50*ms), 200*ms, start), "CPU limit")
 	assert.Equal(t, 400*ms, gap(took(2*time.Second), minOverdue, start), "election")
@@ -293,9 +293,9 @@ func TestGap(t *testing.T) {
 
 // A member that is 40 ms away is no match for a near one for long, however slow that has been.
 func TestCost_ForgetsASlowSpell(t *testing.T) {
-	near, far := speed{used: start}.afterResponse(ms), speed{used: at(time.Minute)}.afterResponse(40*ms)
+	near, far := speed{usedAt: start}.afterRequest(ms), speed{usedAt: at(time.Minute)}.afterRequest(40*ms)
 	for range 10 {
-		near = near.afterResponse(2 * time.Second)
+		near = near.afterRequest(2 * time.Second)
 	}
 	require.Greater(t, near.cost(start), far.cost(at(time.Minute)))
 	require.Less(t, near.cost(at(time.Minute)), far.cost(at(time.Minute)))
@@ -305,8 +305,8 @@ func TestCost_ForgetsASlowSpell(t *testing.T) {
 func TestDistant(t *testing.T) {
 	s := newScene(3, Watch, time.Second)
 	near, zone, region := s.routes[0], s.routes[1], s.routes[2]
-	zone.speed, region.speed = speed{}.afterResponse(20*ms), speed{}.afterResponse(70*ms)
-	leaves := func(on *Route) bool { return on.distant(s.fastest()) }
+	zone.speed, region.speed = speed{}.afterRequest(20*ms), speed{}.afterRequest(70*ms)
+	leaves := func(on *Route) bool { return on.distant(s.fastestLocked()) }
 	require.True(t, leaves(region))
 	require.False(t, leaves(zone))
 	zone.strikes, near.latency = 1, 30*ms
@@ -337,10 +337,10 @@ func TestDurations(t *testing.T) {
 	}{
 		{2 * overdue(keepalive, ms, time.Hour), window, "a keepalive must be able to try three members of a slow cluster"},
 		{memetcd.ElectionTime + due, window, "a lease must survive a hung etcd leader"},
-		{due + stall + (turns-1)*stall/2 + minTolerance, window, "a lease must survive until the last spare connection"},
-		{unknownLatency + usualStall + (turns-1)*usualStall/2 + minTolerance, timeout, "so must a client's first request"},
+		{due + stall + (maxTurns-1)*stall/2 + minTolerance, window, "a lease must survive until the last spare connection"},
+		{unknownLatency + usualStall + (maxTurns-1)*usualStall/2 + minTolerance, timeout, "so must a client's first request"},
 		{memetcd.RequestTimeout, probeTimeout, "etcd must time out a probe before the client cancels it"},
-		{maxAskInterval, probeTimeout, "there must be no long gap between the probes during an outage"},
+		{maxRoundInterval, probeTimeout, "there must be no long gap between the probes during an outage"},
 		{maxWait, minRecheck, "a recheck must not be held back by the round before it"},
 	} {
 		assert.Less(t, r.shorter, r.longer, r.why)

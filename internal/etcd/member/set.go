@@ -27,7 +27,7 @@ type Config struct {
 	Dial func(endpoint string, spare bool) (Connection, error)
 
 	// Probe sends a linearizable read. It must return when ctx is done.
-	Probe func(ctx context.Context, on *Route) (Reply, error)
+	Probe func(ctx context.Context, route *Route) (Reply, error)
 
 	// Term returns the highest Raft term in any response, or 0.
 	Term func() uint64
@@ -59,11 +59,11 @@ type Set struct {
 	changed chan struct{} // closed and replaced when a route's health changes
 	routes  []*Route      // never empty, and in random order
 
-	first     answer    // as in evidence
-	elected   time.Time // as in evidence
-	lastRound time.Time // when probes were last sent
-	stalling  bool      // [Set.awaitStall] is running
-	redialed  time.Time // when [Set.Redial] last took effect
+	first      response  // as in evidence
+	electedAt  time.Time // as in evidence
+	lastRound  time.Time // when probes were last sent
+	stalling   bool      // [Set.awaitStall] is running
+	redialedAt time.Time // when [Set.Redial] last took effect
 }
 
 // NewSet returns a Set that has no routes until [Set.Start] is called.
@@ -72,38 +72,38 @@ func NewSet(config Config) *Set { return &Set{config: config, changed: make(chan
 // Start starts to connect to each endpoint. If it fails, the Set must not be used.
 func (s *Set) Start() error {
 	s.config.Tasks.Go(s.patrol)
-	return s.sync()
+	return s.syncRoutes()
 }
 
 // Tried lists the routes on which a message has had no success, most recent last.
 type Tried []*Route
 
 // With returns a copy of the list that ends with the given route.
-func (t Tried) With(on *Route) Tried {
-	return append(slices.DeleteFunc(slices.Clone(t), func(r *Route) bool { return r == on || r.life.Err() != nil }), on)
+func (t Tried) With(route *Route) Tried {
+	return append(slices.DeleteFunc(slices.Clone(t), func(r *Route) bool { return r == route || r.life.Err() != nil }), route)
 }
 
 // Pick returns the route for a message of the given kind. Like gRPC, it waits while no route is
 // connected and some are still connecting.
 func (s *Set) Pick(ctx context.Context, kind Kind, tried Tried) (*Route, error) {
-	on, changed, refresh := s.pick(kind, tried)
+	route, changed, refresh := s.pick(kind, tried)
 	if refresh {
-		s.ask(maxAskInterval)
+		s.sendRound(maxRoundInterval)
 	}
-	for slow := (<-chan time.Time)(nil); on == nil; on, changed, _ = s.pick(kind, tried) {
+	for slow := (<-chan time.Time)(nil); route == nil; route, changed, _ = s.pick(kind, tried) {
 		if slow == nil {
 			slow = time.After(unknownLatency)
 		}
 		select {
 		case <-changed:
 		case <-slow: // the only endpoint may be a load balancer that has picked a hung member
-			s.ask(maxAskInterval)
+			s.sendRound(maxRoundInterval)
 			slow = nil
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
 	}
-	return on, nil
+	return route, nil
 }
 
 // pick returns the best route or, if that is still connecting, a channel to wait on. It also
@@ -112,79 +112,79 @@ func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}
 	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	fastest := s.fastest()
+	fastest := s.fastestLocked()
 	var lowest candidate
-	for _, on := range s.routes {
-		c := candidate{on.rank(), 1 + slices.Index(tried, on), on.cost(now)}
-		switch request, probe := on.reminder(fastest, now); {
+	for _, route := range s.routes {
+		c := candidate{route.rank(), 1 + slices.Index(tried, route), route.cost(now)}
+		switch request, probe := route.reminder(fastest, now); {
 		case kind.IsLogin():
-			c.cost, on.used = rand.N(time.Second), now
+			c.cost, route.usedAt = rand.N(time.Second), now
 		case s.config.LogsIn && request:
-			c.cost = on.used.Sub(now) // the route that has been unused for longest goes first
+			c.cost = route.usedAt.Sub(now) // the route that has been unused for longest goes first
 		case s.config.LogsIn && probe:
 			refresh = true
 		}
 		if best == nil || c.betterThan(lowest) {
-			best, lowest = on, c
+			best, lowest = route, c
 		}
 	}
 	if lowest.rank == connecting {
 		return nil, s.changed, false
 	}
-	best.used, best.passed = now, -best.latency
-	for _, on := range s.routes {
-		on.passed += best.latency
+	best.usedAt, best.bypassed = now, -best.latency
+	for _, route := range s.routes {
+		route.bypassed += best.latency
 	}
 	return best, nil, refresh
 }
 
 // Measure records how long a request took on a route.
-func (s *Set) Measure(on *Route, took time.Duration) {
+func (s *Set) Measure(route *Route, took time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	on.speed = on.afterResponse(took)
+	route.speed = route.afterRequest(took)
 }
 
 // Penalize records that a request failed on a route. The failure counts as a slow response, or the
 // client would keep preferring a member that rejects everything.
-func (s *Set) Penalize(on *Route) {
+func (s *Set) Penalize(route *Route) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if on.latency > 0 {
-		on.speed = on.afterResponse(2 * (on.latency + minOverdue))
+	if route.latency > 0 {
+		route.speed = route.afterRequest(2 * (route.latency + minOverdue))
 	}
 }
 
 // Superseded reports whether streams should leave a route, and whether a much nearer one is
 // healthy.
-func (s *Set) Superseded(on *Route) (bad, distant bool) {
+func (s *Set) Superseded(route *Route) (bad, distant bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return on.superseded(s.bestRank(), time.Now()), on.distant(s.fastest())
+	return route.superseded(s.bestRankLocked(), time.Now()), route.distant(s.fastestLocked())
 }
 
-// bestRank requires mu.
-func (s *Set) bestRank() rank {
+// bestRankLocked requires mu.
+func (s *Set) bestRankLocked() rank {
 	best := unreachable
-	for _, on := range s.routes {
-		best = min(best, on.rank())
+	for _, route := range s.routes {
+		best = min(best, route.rank())
 	}
 	return best
 }
 
-// fastest returns the lowest latency of any healthy route. It requires mu.
-func (s *Set) fastest() time.Duration {
+// fastestLocked returns the lowest latency of any healthy route. It requires mu.
+func (s *Set) fastestLocked() time.Duration {
 	fastest := probeTimeout
-	for _, on := range s.routes {
-		if on.rank() == healthy && on.latency > 0 {
-			fastest = min(fastest, on.latency)
+	for _, route := range s.routes {
+		if route.rank() == healthy && route.latency > 0 {
+			fastest = min(fastest, route.latency)
 		}
 	}
 	return fastest
 }
 
-// notify wakes everything that waits for a route or for evidence. It requires mu.
-func (s *Set) notify() {
+// notifyLocked wakes everything that waits for a route or for evidence. It requires mu.
+func (s *Set) notifyLocked() {
 	close(s.changed)
 	s.changed = make(chan struct{})
 }

@@ -50,14 +50,14 @@ func TestProbe_IgnoresARemovedEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		latencies := map[string]time.Duration{"old": 10 * ms, "new": 500 * ms}
 		f := newFixture(t, func(on *Route) time.Duration { return latencies[on.endpoint] }, "old")
-		f.ask(time.Minute)
+		f.sendRound(time.Minute)
 		f.endpoints.Store(&[]string{"new"})
-		require.NoError(t, f.sync())
-		f.ask(time.Minute)
+		require.NoError(t, f.syncRoutes())
+		f.sendRound(time.Minute)
 		time.Sleep(250 * ms)
 		f.mu.Lock()
 		defer f.mu.Unlock()
-		require.Equal(t, healthy, f.bestRank())
+		require.Equal(t, healthy, f.bestRankLocked())
 	})
 }
 
@@ -77,7 +77,7 @@ func TestSync_ClosesDuplicateConnections(t *testing.T) {
 		f.endpoints.Store(&[]string{"new"})
 		var all sync.WaitGroup
 		for range 3 {
-			all.Go(func() { assert.NoError(t, f.sync()) })
+			all.Go(func() { assert.NoError(t, f.syncRoutes()) })
 		}
 		all.Wait()
 		synctest.Wait()
@@ -100,7 +100,7 @@ func TestSpare_KeepsTheSpeedOfItsMember(t *testing.T) {
 		dead = f.Routes()[0]
 		f.Responded()
 		f.Measure(dead, ms)
-		f.ask(time.Minute)
+		f.sendRound(time.Minute)
 		time.Sleep(2 * usualStall)
 		require.False(t, slices.Contains(f.Routes(), dead), "the connection should have been replaced")
 		require.Equal(t, minOverdue, f.Overdue(Message{Limit: time.Minute}))
@@ -112,7 +112,7 @@ func TestSpare_NearestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		distances := map[string]time.Duration{"a": 80 * ms, "b": ms, "c": 40 * ms, "d": 20 * ms, "e": 60 * ms}
 		f := newFixture(t, func(*Route) time.Duration { return time.Hour }, "a", "b", "c", "d", "e")
-		dialed := make(chan string, turns)
+		dialed := make(chan string, maxTurns)
 		f.config.Dial = func(endpoint string, spare bool) (Connection, error) {
 			if spare {
 				dialed <- endpoint
@@ -123,7 +123,7 @@ func TestSpare_NearestFirst(t *testing.T) {
 		for _, on := range f.Routes() {
 			f.Measure(on, distances[on.endpoint])
 		}
-		f.ask(time.Minute)
+		f.sendRound(time.Minute)
 		for _, want := range []string{"b", "d", "c", "e", "a"} {
 			require.Equal(t, want, <-dialed)
 		}

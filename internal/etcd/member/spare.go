@@ -10,9 +10,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// turns is how often the client tries again during one stall. If each connection through a load
+// maxTurns is how often the client tries again during one stall. If each connection through a load
 // balancer reaches a hung member one time in three, all turns fail one time in 729.
-const turns = 6
+const maxTurns = 6
 
 // awaitStall runs from the start of a round until any member responds or the probes time out. If
 // that takes longer than the stall, the client's connections may be dead, or waiting out TCP's
@@ -26,7 +26,7 @@ func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 		return s.await(ctx, func() bool { return !s.first.arrived.Before(began) }) || s.config.Life.Err() != nil
 	}
 	for turn, wait := 1, stall; !responded(wait) && time.Now().Before(end); turn++ {
-		if wait = min(stall/2, time.Until(end)); turn == turns {
+		if wait = min(stall/2, time.Until(end)); turn == maxTurns {
 			wait = time.Until(end)
 		}
 		s.Redial()
@@ -48,34 +48,34 @@ func (s *Set) tryAgain(turn int, next time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	single := len(s.routes) == 1
-	silent := slices.DeleteFunc(slices.Clone(s.routes), func(on *Route) bool { return on.asked.IsZero() || on.rank() == unreachable && !single })
+	silent := slices.DeleteFunc(slices.Clone(s.routes), func(route *Route) bool { return route.silentSince.IsZero() || route.rank() == unreachable && !single })
 	if len(silent) == 0 {
 		return
 	}
-	slices.SortStableFunc(silent, byReach)
-	switch on := silent[(turn-1)%len(silent)]; {
+	slices.SortStableFunc(silent, byTravelTimeLocked)
+	switch route := silent[(turn-1)%len(silent)]; {
 	case single:
-		s.startSpare(on, next)
-	case !on.spared && !fresh && turn+len(silent) <= turns:
-		s.startSpare(on, next*time.Duration(len(silent))-minOverdue)
-	case !on.spared && !fresh:
-		s.startSpare(on, probeTimeout)
-	case on.state == connectivity.Ready && turn == turns: // finds out whether there is a leader
-		s.startProbe(on, time.Now(), true)
+		s.startSpareLocked(route, next)
+	case !route.tryingSpare && !fresh && turn+len(silent) <= maxTurns:
+		s.startSpareLocked(route, next*time.Duration(len(silent))-minOverdue)
+	case !route.tryingSpare && !fresh:
+		s.startSpareLocked(route, probeTimeout)
+	case route.state == connectivity.Ready && turn == maxTurns: // finds out whether there is a leader
+		s.startProbeLocked(route, time.Now(), true)
 	}
 }
 
-// startSpare calls [Set.trySpare] in the background. It requires mu.
-func (s *Set) startSpare(old *Route, within time.Duration) {
+// startSpareLocked calls [Set.trySpare] in the background. It requires mu.
+func (s *Set) startSpareLocked(old *Route, within time.Duration) {
 	began := time.Now()
-	old.spared = s.config.Tasks.Go(func() {
+	old.tryingSpare = s.config.Tasks.Go(func() {
 		spare, err := s.open(old.endpoint, true)
 		if err == nil && !s.trySpare(old, spare, began, within) {
 			spare.close()
 		}
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		old.spared = false
+		old.tryingSpare = false
 	})
 }
 
@@ -86,7 +86,7 @@ func (s *Set) trySpare(old, spare *Route, began time.Time, within time.Duration)
 	defer cancel()
 	connecting, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
-	unneeded := func() bool { return old.retired || !old.answer.arrived.Before(began) }
+	unneeded := func() bool { return old.retired || !old.latest.arrived.Before(began) }
 	var giveUp bool
 	if !s.await(connecting, func() bool { giveUp = unneeded(); return giveUp || spare.state == connectivity.Ready }) || giveUp {
 		return false
@@ -96,21 +96,21 @@ func (s *Set) trySpare(old, spare *Route, began time.Time, within time.Duration)
 		return false
 	}
 	delay := s.Delay()
-	syncutil.Sleep(old.life, min(tolerance(answer{}, delay), usualStall))
+	syncutil.Sleep(old.life, min(tolerance(response{}, delay), usualStall))
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if unneeded() || old.rank() == silent && a.took() > old.reach()+minTolerance { // the member was at fault
+	if unneeded() || old.rank() == silent && a.took() > old.travelTime()+minTolerance { // the member was at fault
 		return false
 	}
-	spare.speed, spare.logged = old.speed, old.logged
+	spare.speed, spare.loggedAvoided = old.speed, old.loggedAvoided
 	s.routes[slices.Index(s.routes, old)] = spare
-	s.record(spare, a, delay)
-	s.retire(old)
+	s.recordLocked(spare, a, delay)
+	s.retireLocked(old)
 	s.config.Log.Info("locker: replaced an unresponsive connection", "member", old.endpoint)
 	for _, other := range s.routes { // their connections are probably dead too
-		if other.rank() == silent && !other.spared && other.asked.Equal(old.asked) {
-			s.startSpare(other, probeTimeout)
+		if other.rank() == silent && !other.tryingSpare && other.silentSince.Equal(old.silentSince) {
+			s.startSpareLocked(other, probeTimeout)
 		}
 	}
 	return true

@@ -20,16 +20,16 @@ const (
 // A speed is how quickly a route has responded to the client's own requests. Preferring the fastest
 // route finds the nearest member or, at equal distances, the etcd leader, without asking for it.
 type speed struct {
-	latency  time.Duration // moving average; 0 until the first response
-	distance time.Duration // the lowest latency seen; 0 until the first response
-	used     time.Time     // when the route was last picked, or the client last logged in
-	passed   time.Duration // how much time requests have spent on other routes since it was picked
+	latency    time.Duration // moving average; 0 until the first response
+	minLatency time.Duration // the lowest latency seen; 0 until the first response
+	usedAt     time.Time     // when the route was last picked, or the client last logged in
+	bypassed   time.Duration // how much time requests have spent on other routes since it was picked
 }
 
-// afterResponse returns the speed after a request has taken the given time. The average moves
+// afterRequest returns the speed after a request has taken the given time. The average moves
 // slowly, because the leader's advantage can be much smaller than the noise. It follows a response
 // that is far slower or faster than usual within a few requests.
-func (s speed) afterResponse(took time.Duration) speed {
+func (s speed) afterRequest(took time.Duration) speed {
 	if s = s.afterProbe(took); took > 2*s.latency+minOverdue {
 		s.latency += min(took, 4*(s.latency+minOverdue)) / 8
 	} else {
@@ -43,15 +43,15 @@ func (s speed) afterResponse(took time.Duration) speed {
 // request, so it sets the latency only if there is nothing better.
 func (s speed) afterProbe(took time.Duration) speed {
 	took = max(took, 1)
-	s.latency, s.distance = cmp.Or(s.latency, took), min(cmp.Or(s.distance, took), took)
+	s.latency, s.minLatency = cmp.Or(s.latency, took), min(cmp.Or(s.minLatency, took), took)
 	return s
 }
 
-// reach returns how long a message may simply be on its way to the member and back.
-func (s speed) reach() time.Duration { return cmp.Or(2*s.distance, unknownLatency) }
+// travelTime returns how long a message may simply be on its way to the member and back.
+func (s speed) travelTime() time.Duration { return cmp.Or(2*s.minLatency, unknownLatency) }
 
 // distant reports whether the route is much slower than the given latency, even at its best.
-func (s speed) distant(than time.Duration) bool { return s.distance > 2*than+minOverdue }
+func (s speed) distant(than time.Duration) bool { return s.minLatency > 2*than+minOverdue }
 
 // cost orders routes of equal rank, lowest first. It falls while a route isn't used, so that the
 // client measures that route again:
@@ -60,19 +60,19 @@ func (s speed) distant(than time.Duration) bool { return s.distance > 2*than+min
 //   - A slow spell, or a pause of the client, is forgotten within half a minute.
 func (s speed) cost(now time.Time) time.Duration {
 	const memory = 30 * time.Second
-	unused := now.Sub(s.used)
-	forgotten := time.Duration(float64(s.latency-s.distance) * min(unused, memory).Seconds() / memory.Seconds())
-	return cmp.Or(s.latency, unknownLatency) - s.passed/128 - forgotten
+	unused := now.Sub(s.usedAt)
+	forgotten := time.Duration(float64(s.latency-s.minLatency) * min(unused, memory).Seconds() / memory.Seconds())
+	return cmp.Or(s.latency, unknownLatency) - s.bypassed/128 - forgotten
 }
 
 // reminder returns what the member needs now, so that it doesn't forget the auth token: the next
 // request, a probe, or neither. fastest is the lowest latency of any healthy route.
 func (h *health) reminder(fastest time.Duration, now time.Time) (request, probe bool) {
-	unused := now.Sub(later(h.used, h.answer.sent))
+	unused := now.Sub(later(h.usedAt, h.latest.sent))
 	switch {
-	case h.rank() != healthy, h.distance == 0:
+	case h.rank() != healthy, h.minLatency == 0:
 		return false, false
-	case h.distance <= fastest+minOverdue:
+	case h.minLatency <= fastest+minOverdue:
 		return unused >= remindNear, false
 	}
 	return false, h.pending == 0 && unused >= remindFar && unused < authTokenTTL

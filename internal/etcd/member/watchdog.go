@@ -30,9 +30,9 @@ func (s *Set) Overdue(m Message) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if m.Route == nil {
-		m.Route = slices.MinFunc(s.routes, byReach)
+		m.Route = slices.MinFunc(s.routes, byTravelTimeLocked)
 	}
-	return overdue(m, m.Route.distance, delay)
+	return overdue(m, m.Route.minLatency, delay)
 }
 
 // Expect starts a Watchdog, which the caller must stop when the response arrives. If the message
@@ -81,7 +81,7 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 // awaitEvidence blocks until there is a reason to resend the message or ctx is done.
 func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	s, m := w.set, w.message
-	s.sync() // the endpoint may have been removed; patrol tries again after an error
+	s.syncRoutes() // the endpoint may have been removed; patrol tries again after an error
 	for askAt := time.Now(); ctx.Err() == nil; {
 		v, changed := w.evidence()
 		resendAt, backstop := v.resendAt(m)
@@ -92,7 +92,7 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 		wakeAt := resendAt
 		if resendAt.IsZero() || backstop || m.Kind.IsLogin() { // more probes may give an earlier reason
 			if !askAt.After(now) {
-				askAt = now.Add(cmp.Or(s.ask(m.Limit), askInterval(m, now.Sub(m.Sent))))
+				askAt = now.Add(cmp.Or(s.sendRound(m.Limit), roundInterval(m, now.Sub(m.Sent))))
 			}
 			if wakeAt.IsZero() || askAt.Before(wakeAt) {
 				wakeAt = askAt
@@ -111,11 +111,11 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 
 // evidence returns what is known now, and a channel that is closed when more is known.
 func (w *Watchdog) evidence() (evidence, <-chan struct{}) {
-	s, on := w.set, w.message.Route
-	v := evidence{delay: s.Delay(), overdue: w.Overdue, termThen: w.term, term: s.config.Term()}
+	s, route := w.set, w.message.Route
+	v := evidence{delay: s.Delay(), overdue: w.Overdue, termWhenSent: w.term, term: s.config.Term()}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	v.own, v.better, v.single = on.health, s.bestRank() < on.rank(), len(s.routes) == 1
-	v.first, v.elected = s.first, s.elected
+	v.own, v.hasBetterRoute, v.onlyRoute = route.health, s.bestRankLocked() < route.rank(), len(s.routes) == 1
+	v.first, v.electedAt = s.first, s.electedAt
 	return v, s.changed
 }
