@@ -43,10 +43,10 @@ type health struct {
 	retired bool // the route has been replaced, or its endpoint removed
 
 	pending     int           // probes in flight
-	silentSince time.Time     // when the oldest round without a response began; zero if there is none
-	overtakenAt time.Time     // when another member responded to that round or a later one, or zero
-	tolerance   time.Duration // counted from overtaken
-	latest      response      // the most recent
+	silentSince time.Time     // when the oldest round without a response began, or zero
+	overtakenAt time.Time     // when another member responded to that or a later round, or zero
+	tolerance   time.Duration // counted from overtakenAt
+	latest      response      // the most recent response to a probe
 
 	rejection  error     // from a learner or a proxy; nil after a response or a reconnection
 	rejectedAt time.Time // when a probe got that error
@@ -57,10 +57,10 @@ type health struct {
 	proxy        bool      // different members have recently responded on one connection
 	member       uint64    // the member that last responded on the current connection, or 0
 	repeats      int       // how many times in a row it has responded again
-	partialSince time.Time // since when some probes have had a response while others have not, or zero
+	partialSince time.Time // since when only some of the probes have had a response, or zero
 }
 
-// An response is a response to a probe.
+// A response is the outcome of a successful probe.
 type response struct {
 	Reply
 	sent, arrived time.Time

@@ -154,7 +154,7 @@ func (s *Set) review(now time.Time) (recheck bool) {
 	return recheck
 }
 
-// logAvoidedLocked logs that the client avoids a member, and why. It requires mu.
+// logAvoidedLocked logs that the client avoids a member, and why.
 func (s *Set) logAvoidedLocked(route *Route) {
 	log := func(cause string, err error) {
 		args := []any{"member", route.endpoint, "cause", cause}

@@ -163,7 +163,7 @@ func (s *Set) Superseded(route *Route) (bad, distant bool) {
 	return route.superseded(s.bestRankLocked(), time.Now()), route.distant(s.fastestLocked())
 }
 
-// bestRankLocked requires mu.
+// bestRankLocked returns the best rank of any route.
 func (s *Set) bestRankLocked() rank {
 	best := unreachable
 	for _, route := range s.routes {
@@ -172,9 +172,9 @@ func (s *Set) bestRankLocked() rank {
 	return best
 }
 
-// fastestLocked returns the lowest latency of any healthy route. It requires mu.
+// fastestLocked returns the lowest latency of any healthy route.
 func (s *Set) fastestLocked() time.Duration {
-	fastest := probeTimeout
+	fastest := probeTimeout // without such a route, no other counts as distant
 	for _, route := range s.routes {
 		if route.rank() == healthy && route.latency > 0 {
 			fastest = min(fastest, route.latency)
@@ -183,7 +183,7 @@ func (s *Set) fastestLocked() time.Duration {
 	return fastest
 }
 
-// notifyLocked wakes everything that waits for a route or for evidence. It requires mu.
+// notifyLocked wakes everything that waits for a route or for evidence.
 func (s *Set) notifyLocked() {
 	close(s.changed)
 	s.changed = make(chan struct{})

@@ -23,7 +23,7 @@ type speed struct {
 	latency    time.Duration // moving average; 0 until the first response
 	minLatency time.Duration // the lowest latency seen; 0 until the first response
 	usedAt     time.Time     // when the route was last picked, or the client last logged in
-	bypassed   time.Duration // how much time requests have spent on other routes since it was picked
+	bypassed   time.Duration // the time that requests have spent on other routes since then
 }
 
 // afterRequest returns the speed after a request has taken the given time. The average moves
@@ -82,7 +82,7 @@ func (h *health) reminder(fastest time.Duration, now time.Time) (request, probe 
 type candidate struct {
 	rank  rank
 	tried int           // 0 if the message hasn't tried the route; higher if it did so more recently
-	cost  time.Duration // random for a login, because a burst of logins needs every member's CPU
+	cost  time.Duration // see [speed.cost]
 }
 
 func (a candidate) betterThan(b candidate) bool {

@@ -29,6 +29,7 @@ func (s *Set) Overdue(m Message) time.Duration {
 	delay := s.cautiousDelay()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if m.Route == nil {
 		m.Route = slices.MinFunc(s.routes, byTravelTimeLocked)
 	}
