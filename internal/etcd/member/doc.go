@@ -30,19 +30,24 @@
 //   - gap: the time between a response to one round of probes and the next round (12 ms)
 //   - backstop: when a request is resent although its member responds to probes (half its limit)
 //
+// A message's limit is how long its sender can afford to wait. The constants that depend on etcd's
+// election timeout are at the top of timing.go.
+//
 // # Files
 //
-// Most decisions are pure functions, which read no clock, take no mutex and send nothing:
+// The rules are pure functions, which read no clock, take no mutex and send nothing:
 //
+//   - timing.go: what the rules assume about etcd and the network
 //   - health.go: what the probes have shown about a route, and whether to avoid it
-//   - speed.go: which of the healthy routes to prefer
-//   - resend.go: when a message is overdue, and when to resend it
+//   - speed.go: which route a message takes
+//   - message.go: the kinds of messages, and when one is overdue
+//   - round.go: when to send a round of probes, and to which routes
+//   - resend.go: when to resend a message
+//   - stall.go: when to open a spare connection, and whether it replaces the old one
 //
-// The other files collect the facts and act on the decisions. They also make three decisions that
-// aren't pure: which route a message takes ([Set.pick]), which silent route to try next
-// ([Set.tryAgain]), and whether a spare connection replaces the old one ([Set.trySpare]).
+// The other files collect the facts and act on the rules:
 //
-//   - set.go: [Set], which picks a route
+//   - set.go: [Set], which has the routes
 //   - route.go: opening and closing routes as the endpoints change
 //   - probe.go: rounds of probes, and the periodic check on members that the client avoids
 //   - spare.go: spare connections

@@ -5,6 +5,31 @@ import (
 	"time"
 )
 
+const (
+	// The delay is delayRatio times the usual latency, and at least minDelay.
+	delayRatio = 4
+	minDelay   = 25 * time.Millisecond
+
+	// A response moves the cluster's average by 1/clusterSmoothing of the difference. The first one
+	// counts more, or the delay would be no longer than that sample.
+	clusterSmoothing = 4
+	firstSmoothing   = 2
+
+	// maxSampleRatio caps a sample, as a multiple of the delay, or requests that waited out an
+	// election would inflate the average for a long time.
+	maxSampleRatio = 4
+
+	// The lowest latency drifts upward by 1/driftSmoothing of the difference with each response, in
+	// case the network has become slower.
+	driftSmoothing = 256
+
+	// minCommitTime is the least time that an etcd commit is assumed to take.
+	minCommitTime = time.Millisecond
+)
+
+// delayFor returns a generous estimate of how long a request takes, given the usual latency.
+func delayFor(latency time.Duration) time.Duration { return max(minDelay, delayRatio*latency) }
+
 // A responseTracker records how quickly and how recently any member has responded.
 type responseTracker struct {
 	mu           sync.Mutex    // guards the fields below
@@ -20,7 +45,8 @@ type responseTracker struct {
 func (r *responseTracker) Responded() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.lastResponse, r.lastErr = time.Now(), nil
+	r.lastResponse = time.Now()
+	r.lastErr = nil
 }
 
 // probed records that a member has just responded to a probe. That doesn't show that the client's
@@ -46,23 +72,23 @@ func (r *responseTracker) Failed(err error) {
 }
 
 // Learn updates the latency estimates with one response time. delay is what [Set.Delay] returned
-// when the request was sent. For the moving average, the response time is capped at four times that
-// value. Without this cap, requests that waited out an election would inflate the average for a
-// long time.
+// when the request was sent.
 func (r *responseTracker) Learn(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	weight := time.Duration(4)
-	// Give the first sample more weight. Delay is four times the average, so with the usual weight
-	// of a quarter, Delay would be no longer than that sample.
+
+	sample := min(took, maxSampleRatio*delay)
 	if r.latency == 0 {
-		weight = 2
+		r.latency = sample / firstSmoothing
+	} else {
+		r.latency += (sample - r.latency) / clusterSmoothing
 	}
-	r.latency += (min(took, 4*delay) - r.latency) / weight
+
 	if r.minLatency == 0 || took < r.minLatency {
 		r.minLatency = took
+	} else {
+		r.minLatency += (took - r.minLatency) / driftSmoothing
 	}
-	r.minLatency += (took - r.minLatency) / 256 // drifts upward, in case the network has become slower
 }
 
 // SinceResponse returns the time since etcd last responded.
@@ -84,12 +110,18 @@ func (r *responseTracker) LastErr() error {
 func (r *responseTracker) Unresponsive(since time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	silence := min(time.Since(since), time.Since(r.lastResponse))
+
 	// After a probe's response, the client sends nothing while it waits for the other members.
-	silence := min(time.Since(since), time.Since(r.lastResponse), time.Since(r.lastProbe)-minTolerance)
+	silence = min(silence, time.Since(r.lastProbe)-minTolerance)
+
 	// Even a healthy cluster takes a while to check a password.
 	silence = min(silence, time.Since(r.lastLogin)-loginTime)
+
 	// The moving average starts out too low, so the lowest recent latency serves as a floor.
-	return silence > max(minOverdue, 4*max(r.latency, r.minLatency))
+	usual := max(r.latency, r.minLatency)
+	return silence > delayFor(usual)
 }
 
 // Delay returns a generous estimate of how long a request takes: four times the usual latency, and
@@ -97,17 +129,19 @@ func (r *responseTracker) Unresponsive(since time.Time) bool {
 func (r *responseTracker) Delay() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return max(minOverdue, 4*r.latency)
+	return delayFor(r.latency)
 }
 
 // cautiousDelay is like [Set.Delay], but allows for any distance until a request has succeeded.
 func (r *responseTracker) cautiousDelay() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.lastResponse.IsZero() || r.latency == 0 && !r.lastLogin.IsZero() {
+
+	onlyLoggedIn := r.latency == 0 && !r.lastLogin.IsZero() // a login's latency isn't recorded
+	if r.lastResponse.IsZero() || onlyLoggedIn {
 		return unknownLatency
 	}
-	return max(minOverdue, 4*r.latency)
+	return delayFor(r.latency)
 }
 
 func (r *responseTracker) hasResponded() bool {
@@ -123,10 +157,12 @@ func (r *responseTracker) HasHeard() bool {
 	return !r.lastResponse.IsZero() || !r.lastProbe.IsZero()
 }
 
-// Pipeline estimates how many etcd commits fit into one network round trip, assuming that a commit
-// takes at least a millisecond.
+// Pipeline estimates how many etcd commits fit into one network round trip.
 func (r *responseTracker) Pipeline() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return int(r.minLatency / max(time.Millisecond, r.latency-r.minLatency))
+
+	roundTrip := r.minLatency
+	commitTime := max(r.latency-roundTrip, minCommitTime)
+	return int(roundTrip / commitTime)
 }

@@ -13,46 +13,70 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// probeTimeout limits a probe. It exceeds etcd's own request timeout of 7 s, because etcd before
-// 3.7 counts a canceled request as a failed RPC.
-const probeTimeout = 10 * time.Second
+// maxQuickProbe is the latency from which a probe suggests that etcd is overloaded.
+const maxQuickProbe = time.Second
 
-// sendRound sends a round of probes, on behalf of a message with the given limit. If the gap after the
-// last round isn't over, it sends nothing and returns the time that remains.
+// A probeMode tells what happens to a probe while there is no etcd leader.
+type probeMode int
+
+const (
+	// With awaitLeader, the probe waits inside etcd, which costs less than polling and reveals the
+	// end of an election immediately.
+	awaitLeader probeMode = iota
+
+	// With checkLeader, its first attempt is rejected, so that a request that times out can name
+	// the cause.
+	checkLeader
+)
+
+// sendRound sends a round of probes, on behalf of a message with the given limit. If the gap after
+// the last round isn't over, it sends nothing and returns the time that remains.
 func (s *Set) sendRound(limit time.Duration) (wait time.Duration) {
-	delay, now := s.Delay(), time.Now()
+	delay := s.Delay()
+	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	gap, best := gap(s.first, delay, now), s.bestRankLocked()
-	if wait = s.first.arrived.Add(gap).Sub(now); wait > 0 {
-		return wait
+
+	gap := gap(s.first, delay, now)
+	if remaining := s.first.arrived.Add(gap).Sub(now); remaining > 0 {
+		return remaining
 	}
+
+	onlyRoute := len(s.routes) == 1
+	best := s.bestRankLocked()
 	for _, route := range s.routes {
 		if route.justRejected(now) {
 			continue
 		}
-		for range route.probesDue(len(s.routes) == 1, best) {
-			s.startProbeLocked(route, now, false)
+		for range route.probesDue(onlyRoute, best) {
+			s.startProbeLocked(route, now, awaitLeader)
 		}
 	}
-	if s.lastRound.Equal(now) && !s.stalling {
+
+	sentProbes := s.lastRound.Equal(now)
+	if sentProbes && !s.stalling {
 		s.stalling = s.config.Tasks.Go(func() { s.awaitStall(now, stall(limit, gap)) })
 	}
 	return 0
 }
 
-// startProbeLocked sends one probe in the background, and records its outcome. It requires mu.
-func (s *Set) startProbeLocked(route *Route, now time.Time, requireLeader bool) {
-	route.health, s.lastRound = route.afterProbesSent(1, now), now
+// startProbeLocked sends one probe in the background, and records its outcome.
+func (s *Set) startProbeLocked(route *Route, now time.Time, mode probeMode) {
+	route.health = route.afterProbesSent(1, now)
+	s.lastRound = now
+
 	s.config.Tasks.Go(func() {
 		ctx, cancel := context.WithTimeout(route.life, probeTimeout)
 		defer cancel()
-		a, err := s.probe(ctx, route, now, requireLeader)
+		resp, err := s.probe(ctx, route, now, mode)
+
 		delay := s.Delay()
 		s.mu.Lock()
 		defer s.mu.Unlock()
+
+		// A retired route may no longer lead to the cluster, so it must not overtake the others.
 		if err == nil && !route.retired {
-			s.recordLocked(route, a, delay)
+			s.recordLocked(route, resp, delay)
 		}
 		if failure.WrongEndpoint(err) {
 			route.health = route.afterRejection(err, time.Now())
@@ -62,70 +86,83 @@ func (s *Set) startProbeLocked(route *Route, now time.Time, requireLeader bool) 
 	})
 }
 
-// recordLocked updates every route's health with the response to a probe. It requires mu.
-func (s *Set) recordLocked(route *Route, a response, delay time.Duration) {
-	route.health = route.afterProbeResponse(a)
+// recordLocked updates every route's health with the response to a probe.
+func (s *Set) recordLocked(route *Route, resp response, delay time.Duration) {
+	route.health = route.afterProbeResponse(resp)
 	for _, other := range s.routes {
-		other.health = other.afterOtherResponse(a, delay)
+		other.health = other.afterOtherResponse(resp, delay)
 	}
-	s.electedAt = later(s.electedAt, a.electedAt)
-	if a.sent.After(s.first.sent) {
-		s.first = a
+
+	s.electedAt = later(s.electedAt, resp.electedAt)
+	if resp.sent.After(s.first.sent) { // the first response to a newer round
+		s.first = resp
 	}
 }
 
 // probe retries a probe until a member responds. It fails if ctx is done first, or with a
-// [failure.WrongEndpoint] error. A denial counts as a response, because etcd checks permissions and
-// auth tokens only after it has confirmed quorum and caught up.
-//
-// Without an etcd leader, a probe waits inside etcd, which costs less than polling and reveals the
-// end of an election immediately. If requireLeader is true, the first attempt is rejected instead,
-// so that a request that times out can name the cause.
-func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, requireLeader bool) (response, error) {
-	var a response
-	for backoff := failure.MinBackoff; ctx.Err() == nil; backoff = min(2*backoff, failure.MaxBackoff) {
-		attempt := ctx
-		if requireLeader && backoff == failure.MinBackoff {
-			attempt = clientv3.WithRequireLeader(ctx)
+// [failure.WrongEndpoint] error.
+func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, mode probeMode) (response, error) {
+	var resp response
+	backoff := failure.MinBackoff
+	for attempt := 1; ctx.Err() == nil; attempt++ {
+		attemptCtx := ctx
+		if mode == checkLeader && attempt == 1 {
+			attemptCtx = clientv3.WithRequireLeader(ctx)
 		}
+
 		s.Sent()
-		reply, err := s.config.Probe(attempt, route)
-		switch err = failure.Error(err); {
-		case failure.WrongEndpoint(err): // a retry would be rejected too
-			return a, err
-		case err == nil, ctx.Err() == nil && !failure.Classify(err).Transient:
-			a.Reply, a.sent, a.arrived = reply, sent, time.Now()
+		reply, err := s.config.Probe(attemptCtx, route)
+		err = failure.Error(err)
+		if failure.WrongEndpoint(err) {
+			return resp, err // a retry would be rejected too
+		}
+
+		// A denial counts as a response, because etcd checks permissions and auth tokens only after
+		// it has confirmed quorum and caught up.
+		denied := err != nil && ctx.Err() == nil && !failure.Classify(err).Transient
+		if err == nil || denied {
+			resp.Reply = reply
+			resp.sent = sent
+			resp.arrived = time.Now()
 			s.probed()
-			return a, nil
+			return resp, nil
+		}
+
+		switch {
 		case errors.Is(err, rpctypes.ErrLeaderChanged):
-			a.electedAt = time.Now()
+			resp.electedAt = time.Now()
 		case errors.Is(err, rpctypes.ErrNoLeader):
-			s.Failed(err)
+			s.Failed(err) // lets a request that times out name the cause
 		}
 		syncutil.Sleep(ctx, backoff)
+		backoff = min(2*backoff, failure.MaxBackoff)
 	}
-	return a, ctx.Err()
+	return resp, ctx.Err()
 }
 
-// ProbesAreQuick reports whether a recent round of probes has had a response without a stall. If
-// so, etcd is neither down nor working through a long burst of logins; see [burstRatio].
+// ProbesAreQuick reports whether a recent round of probes has had a quick response. If so, etcd is
+// neither down nor working through a long burst of logins; see [burstRatio].
 func (s *Set) ProbesAreQuick() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	recent := time.Since(s.first.arrived) < probeTimeout
-	return recent && s.first.took() < usualStall
+
+	recent := time.Since(s.first.arrived) < staleAfter
+	return recent && s.first.took() < maxQuickProbe
 }
 
 // patrol periodically follows changes of the endpoints, logs which members the client avoids, and
 // probes those. It sends nothing while all members are healthy.
 func (s *Set) patrol() {
 	for {
-		if syncutil.Sleep(s.config.Life, minRecheck); s.config.Life.Err() != nil {
+		syncutil.Sleep(s.config.Life, minRecheck)
+		if s.config.Life.Err() != nil {
 			return
 		}
+
 		s.syncRoutes() // an error leaves the routes as they are
-		if s.review(time.Now()) {
-			s.sendRound(maxRoundInterval)
+		recheck := s.review(time.Now())
+		if recheck {
+			s.sendRound(defaultLimit)
 		}
 	}
 }
@@ -135,18 +172,23 @@ func (s *Set) patrol() {
 func (s *Set) review(now time.Time) (recheck bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	best := s.bestRankLocked()
 	for _, route := range s.routes {
-		recheck = recheck || route.recheckDue(s.lastRound, now)
+		if route.recheckDue(s.lastRound, now) {
+			recheck = true
+		}
 		if route.spareDue(now) && !route.tryingSpare {
 			recheck = true // the old connection must get its chance too
 			s.startSpareLocked(route, probeTimeout)
 		}
-		switch rank := route.rank(); {
-		case route.loggedAvoided && rank == healthy:
+
+		hasBetterRoute := best < route.rank()
+		switch {
+		case route.loggedAvoided && route.rank() == healthy:
 			route.loggedAvoided = false
 			s.config.Log.Info("locker: using etcd member again", "member", route.endpoint)
-		case !route.loggedAvoided && route.bad(now) && best < rank:
+		case !route.loggedAvoided && route.bad(now) && hasBetterRoute:
 			route.loggedAvoided = true
 			s.logAvoidedLocked(route)
 		}
@@ -178,18 +220,27 @@ func (s *Set) logAvoidedLocked(route *Route) {
 // cancels them, because etcd before 3.7 counts a canceled probe as a failed RPC. Drain gives up
 // when ctx is done, or when the probes have taken longer than a healthy member would need.
 func (s *Set) Drain(ctx context.Context) {
+	ctx, cancel := context.WithDeadline(ctx, s.probesExpectedBy())
+	defer cancel()
+
+	isProbing := func(route *Route) bool { return route.pending > 0 }
+	s.await(ctx, func() bool { return !slices.ContainsFunc(s.routes, isProbing) })
+}
+
+// probesExpectedBy returns when healthy members will have responded to all probes in flight, or the
+// zero time if there are none.
+func (s *Set) probesExpectedBy() time.Time {
 	delay := s.Delay()
-	var end time.Time
 	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	var last time.Time
 	for _, route := range s.routes {
 		if route.pending > 0 {
-			end = later(end, later(route.silentSince, route.partialSince).Add(max(minTolerance, delay, route.travelTime())))
+			waitingSince := later(route.silentSince, route.partialSince)
+			expected := max(throttlePeriod, delay, route.travelTime())
+			last = later(last, waitingSince.Add(expected))
 		}
 	}
-	s.mu.Unlock()
-	ctx, cancel := context.WithDeadline(ctx, end)
-	defer cancel()
-	s.await(ctx, func() bool {
-		return !slices.ContainsFunc(s.routes, func(route *Route) bool { return route.pending > 0 })
-	})
+	return last
 }

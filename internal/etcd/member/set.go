@@ -12,6 +12,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
+// slowConnect is how long a message waits for a connection before the client probes.
+const slowConnect = unknownLatency
+
 // Config configures a [Set].
 type Config struct {
 	// The Set's goroutines run in Tasks. They exit, and close its connections, when Life is done.
@@ -78,64 +81,92 @@ func (s *Set) Start() error {
 // Tried lists the routes on which a message has had no success, most recent last.
 type Tried []*Route
 
-// With returns a copy of the list that ends with the given route.
+// With returns a copy of the list that ends with the given route. It omits closed routes.
 func (t Tried) With(route *Route) Tried {
-	return append(slices.DeleteFunc(slices.Clone(t), func(r *Route) bool { return r == route || r.life.Err() != nil }), route)
+	others := slices.DeleteFunc(slices.Clone(t), func(r *Route) bool {
+		return r == route || r.life.Err() != nil
+	})
+	return append(others, route)
 }
+
+// recency returns 0 if the route isn't in the list, and a higher number the later it was tried.
+func (t Tried) recency(route *Route) int { return 1 + slices.Index(t, route) }
 
 // Pick returns the route for a message of the given kind. Like gRPC, it waits while no route is
 // connected and some are still connecting.
 func (s *Set) Pick(ctx context.Context, kind Kind, tried Tried) (*Route, error) {
-	route, changed, refresh := s.pick(kind, tried)
-	if refresh {
-		s.sendRound(maxRoundInterval)
+	route, changed, needsRound := s.pick(kind, tried)
+	if needsRound {
+		s.sendRound(defaultLimit)
 	}
-	for slow := (<-chan time.Time)(nil); route == nil; route, changed, _ = s.pick(kind, tried) {
+
+	var slow <-chan time.Time
+	for route == nil {
 		if slow == nil {
-			slow = time.After(unknownLatency)
+			slow = time.After(slowConnect)
 		}
 		select {
 		case <-changed:
-		case <-slow: // the only endpoint may be a load balancer that has picked a hung member
-			s.sendRound(maxRoundInterval)
+		case <-slow:
+			// The only endpoint may be a load balancer that has picked a hung member. A round
+			// without a response leads to a spare connection.
+			s.sendRound(defaultLimit)
 			slow = nil
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
+
+		route, changed, _ = s.pick(kind, tried)
 	}
 	return route, nil
 }
 
 // pick returns the best route or, if that is still connecting, a channel to wait on. It also
 // reports whether the auth token needs a round of probes to stay valid.
-func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}, refresh bool) {
+func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}, needsRound bool) {
 	now := time.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	fastest := s.fastestLocked()
-	var lowest candidate
+	var bestCandidate candidate
 	for _, route := range s.routes {
-		c := candidate{route.rank(), 1 + slices.Index(tried, route), route.cost(now)}
-		switch request, probe := route.reminder(fastest, now); {
+		var c candidate
+		switch {
 		case kind.IsLogin():
-			c.cost, route.usedAt = rand.N(time.Second), now
-		case s.config.LogsIn && request:
-			c.cost = route.usedAt.Sub(now) // the route that has been unused for longest goes first
-		case s.config.LogsIn && probe:
-			refresh = true
+			random := rand.N(time.Second) // only the order matters, not the range
+			c = route.loginCandidate(tried.recency(route), random)
+			route.usedAt = now // every member learns the new auth token, so none needs a reminder
+		case s.config.LogsIn:
+			due := route.reminderDue(fastest, now)
+			c = route.candidate(tried.recency(route), due, now)
+			if due == remindByProbe {
+				needsRound = true
+			}
+		default:
+			c = route.candidate(tried.recency(route), noReminder, now)
 		}
-		if best == nil || c.betterThan(lowest) {
-			best, lowest = route, c
+
+		if best == nil || c.betterThan(bestCandidate) {
+			best = route
+			bestCandidate = c
 		}
 	}
-	if lowest.rank == connecting {
+
+	if bestCandidate.rank == connecting {
 		return nil, s.changed, false
 	}
-	best.usedAt, best.bypassed = now, -best.latency
+	s.markPickedLocked(best, now)
+	return best, nil, needsRound
+}
+
+// markPickedLocked records that a message takes the given route and bypasses the others.
+func (s *Set) markPickedLocked(picked *Route, now time.Time) {
 	for _, route := range s.routes {
-		route.bypassed += best.latency
+		route.bypassed += picked.latency
 	}
-	return best, nil, refresh
+	picked.bypassed = 0
+	picked.usedAt = now
 }
 
 // Measure records how long a request took on a route.
@@ -145,14 +176,11 @@ func (s *Set) Measure(route *Route, took time.Duration) {
 	route.speed = route.afterRequest(took)
 }
 
-// Penalize records that a request failed on a route. The failure counts as a slow response, or the
-// client would keep preferring a member that rejects everything.
+// Penalize records that a request failed on a route, which makes the route less attractive.
 func (s *Set) Penalize(route *Route) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if route.latency > 0 {
-		route.speed = route.afterRequest(2 * (route.latency + minOverdue))
-	}
+	route.speed = route.afterFailure()
 }
 
 // Superseded reports whether streams should leave a route, and whether a much nearer one is
@@ -160,7 +188,10 @@ func (s *Set) Penalize(route *Route) {
 func (s *Set) Superseded(route *Route) (bad, distant bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return route.superseded(s.bestRankLocked(), time.Now()), route.distant(s.fastestLocked())
+
+	bad = route.superseded(s.bestRankLocked(), time.Now())
+	distant = route.distant(s.fastestLocked())
+	return bad, distant
 }
 
 // bestRankLocked returns the best rank of any route.
@@ -194,11 +225,13 @@ func (s *Set) notifyLocked() {
 func (s *Set) await(ctx context.Context, ready func() bool) bool {
 	for {
 		s.mu.Lock()
-		isReady, changed := ready(), s.changed
+		isReady := ready()
+		changed := s.changed
 		s.mu.Unlock()
 		if isReady {
 			return true
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():

@@ -10,69 +10,90 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// maxTurns is how often the client tries again during one stall. If each connection through a load
-// balancer reaches a hung member one time in three, all turns fail one time in 729.
-const maxTurns = 6
-
 // awaitStall runs from the start of a round until any member responds or the probes time out. If
 // that takes longer than the stall, the client's connections may be dead, or waiting out TCP's
-// backoff after dropped packets. awaitStall then tries the routes in turn, nearest first and half a
-// stall apart.
+// backoff after dropped packets. awaitStall then tries the routes in turn.
 func (s *Set) awaitStall(began time.Time, stall time.Duration) {
-	end := began.Add(probeTimeout)
-	responded := func(within time.Duration) bool {
-		ctx, cancel := context.WithTimeout(s.config.Life, within)
-		defer cancel()
-		return s.await(ctx, func() bool { return !s.first.arrived.Before(began) }) || s.config.Life.Err() != nil
-	}
-	for turn, wait := 1, stall; !responded(wait) && time.Now().Before(end); turn++ {
-		if wait = min(stall/2, time.Until(end)); turn == maxTurns {
-			wait = time.Until(end)
+	deadline := began.Add(probeTimeout)
+	wait := stall
+	for number := 1; ; number++ {
+		over := s.awaitResponse(began, wait)
+		if over || !time.Now().Before(deadline) {
+			break
+		}
+
+		// The turns are half a stall apart, so that all of them come before a lease expires or a
+		// request times out. The last one gets the remaining time.
+		wait = time.Until(deadline)
+		if number != maxTurns {
+			wait = min(wait, stall/2)
 		}
 		s.Redial()
-		s.tryAgain(turn, wait)
+		s.tryAgain(number, wait)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.stalling = false
 }
 
-// tryAgain probes one of the silent routes again, over a spare connection if that may help. The
-// next turn comes after the given time.
-//
-// An endpoint may be a load balancer that picks a member for each connection, so a spare that
-// hasn't connected by the route's next turn makes room for another. A client with several endpoints
-// opens none if etcd has never responded, because its connections are then still new.
-func (s *Set) tryAgain(turn int, next time.Duration) {
-	fresh := !s.hasResponded()
+// awaitResponse blocks until any member has responded to a probe since the given time, or the Set's
+// life has ended. It reports false if the timeout passes first.
+func (s *Set) awaitResponse(since time.Time, timeout time.Duration) bool {
+	ctx, cancel := context.WithTimeout(s.config.Life, timeout)
+	defer cancel()
+
+	responded := s.await(ctx, func() bool { return !s.first.arrived.Before(since) })
+	return responded || s.config.Life.Err() != nil
+}
+
+// tryAgain takes the [turn] with the given number and length. It probes one of the silent routes
+// again, over a spare connection if that may help.
+func (s *Set) tryAgain(number int, length time.Duration) {
+	newClient := !s.hasResponded()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	single := len(s.routes) == 1
-	silent := slices.DeleteFunc(slices.Clone(s.routes), func(route *Route) bool { return route.silentSince.IsZero() || route.rank() == unreachable && !single })
-	if len(silent) == 0 {
+
+	onlyRoute := len(s.routes) == 1
+	routes := slices.DeleteFunc(slices.Clone(s.routes), func(route *Route) bool {
+		return !route.takesTurns(onlyRoute)
+	})
+	if len(routes) == 0 {
 		return
 	}
-	slices.SortStableFunc(silent, byTravelTimeLocked)
-	switch route := silent[(turn-1)%len(silent)]; {
-	case single:
-		s.startSpareLocked(route, next)
-	case !route.tryingSpare && !fresh && turn+len(silent) <= maxTurns:
-		s.startSpareLocked(route, next*time.Duration(len(silent))-minOverdue)
-	case !route.tryingSpare && !fresh:
-		s.startSpareLocked(route, probeTimeout)
-	case route.state == connectivity.Ready && turn == maxTurns: // finds out whether there is a leader
-		s.startProbeLocked(route, time.Now(), true)
+
+	// The nearest route goes first, because it is the quickest to replace.
+	slices.SortStableFunc(routes, byTravelTimeLocked)
+	route := routes[(number-1)%len(routes)]
+
+	t := turn{
+		number:    number,
+		length:    length,
+		routes:    len(routes),
+		onlyRoute: onlyRoute,
+		newClient: newClient,
+	}
+	switch {
+	case t.opensSpare(route.tryingSpare):
+		s.startSpareLocked(route, t.connectTimeout())
+	case t.checksLeader(&route.health):
+		s.startProbeLocked(route, time.Now(), checkLeader)
 	}
 }
 
-// startSpareLocked calls [Set.trySpare] in the background. It requires mu.
-func (s *Set) startSpareLocked(old *Route, within time.Duration) {
-	began := time.Now()
+// startSpareLocked opens and tries a spare connection for a route, in the background. If the dial
+// fails, the route stays as it is.
+func (s *Set) startSpareLocked(old *Route, connectTimeout time.Duration) {
+	openedAt := time.Now()
 	old.tryingSpare = s.config.Tasks.Go(func() {
-		spare, err := s.open(old.endpoint, true)
-		if err == nil && !s.trySpare(old, spare, began, within) {
-			spare.close()
+		spare, err := s.open(old.endpoint, true /* spare */)
+		if err == nil {
+			replaced := s.trySpare(old, spare, openedAt, connectTimeout)
+			if !replaced {
+				spare.close()
+			}
 		}
+
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		old.tryingSpare = false
@@ -80,38 +101,56 @@ func (s *Set) startSpareLocked(old *Route, within time.Duration) {
 }
 
 // trySpare replaces a route with a spare connection, and reports whether it did. The spare must
-// connect within the given time, and respond a whole tolerance before the route does.
-func (s *Set) trySpare(old, spare *Route, began time.Time, within time.Duration) bool {
+// connect within the given time, and respond well before the route does.
+func (s *Set) trySpare(old, spare *Route, openedAt time.Time, connectTimeout time.Duration) bool {
 	ctx, cancel := context.WithTimeout(old.life, probeTimeout)
 	defer cancel()
-	connecting, cancel := context.WithTimeout(ctx, within)
-	defer cancel()
-	unneeded := func() bool { return old.retired || !old.latest.arrived.Before(began) }
-	var giveUp bool
-	if !s.await(connecting, func() bool { giveUp = unneeded(); return giveUp || spare.state == connectivity.Ready }) || giveUp {
+	connectCtx, cancelConnect := context.WithTimeout(ctx, connectTimeout)
+	defer cancelConnect()
+
+	var needed bool
+	inTime := s.await(connectCtx, func() bool {
+		needed = old.stillNeedsSpare(openedAt)
+		return !needed || spare.state == connectivity.Ready
+	})
+	if !inTime || !needed {
 		return false
 	}
-	a, err := s.probe(ctx, spare, time.Now(), true) // the time that it took to connect isn't latency
+
+	sent := time.Now() // the time that it took to connect isn't latency
+	resp, err := s.probe(ctx, spare, sent, checkLeader)
 	if err != nil {
 		return false
 	}
+
 	delay := s.Delay()
-	syncutil.Sleep(old.life, min(tolerance(response{}, delay), usualStall))
+	syncutil.Sleep(old.life, spareLead(delay))
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if unneeded() || old.rank() == silent && a.took() > old.travelTime()+minTolerance { // the member was at fault
+
+	if !old.yieldsToSpare(resp, openedAt) {
 		return false
 	}
-	spare.speed, spare.loggedAvoided = old.speed, old.loggedAvoided
+	s.replaceLocked(old, spare, resp, delay)
+	return true
+}
+
+// replaceLocked puts a spare that has had the given response in the place of a route whose
+// connection is dead, and opens spares for the routes that probably share its fate.
+func (s *Set) replaceLocked(old, spare *Route, resp response, delay time.Duration) {
+	// These describe the member, not the connection.
+	spare.speed = old.speed
+	spare.loggedAvoided = old.loggedAvoided
+
 	s.routes[slices.Index(s.routes, old)] = spare
-	s.recordLocked(spare, a, delay)
+	s.recordLocked(spare, resp, delay)
 	s.retireLocked(old)
 	s.config.Log.Info("locker: replaced an unresponsive connection", "member", old.endpoint)
-	for _, other := range s.routes { // their connections are probably dead too
-		if other.rank() == silent && !other.tryingSpare && other.silentSince.Equal(old.silentSince) {
+
+	for _, other := range s.routes {
+		if other.fellSilentWith(&old.health) && !other.tryingSpare {
 			s.startSpareLocked(other, probeTimeout)
 		}
 	}
-	return true
 }

@@ -1,7 +1,6 @@
 package member
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -42,8 +41,17 @@ func (s *Set) Overdue(m Message) time.Duration {
 //
 // Expect starts no goroutine until the message is overdue.
 func (s *Set) Expect(m Message, resend func(backstop bool)) *Watchdog {
-	w := &Watchdog{Overdue: s.Overdue(m), set: s, message: m, term: s.config.Term()}
-	w.timer = time.AfterFunc(time.Until(m.Sent.Add(w.Overdue)), func() { s.config.Tasks.Go(func() { w.run(resend) }) })
+	w := &Watchdog{
+		Overdue: s.Overdue(m),
+		set:     s,
+		message: m,
+		term:    s.config.Term(),
+	}
+
+	overdueAt := m.Sent.Add(w.Overdue)
+	w.timer = time.AfterFunc(time.Until(overdueAt), func() {
+		s.config.Tasks.Go(func() { w.run(resend) })
+	})
 	return w
 }
 
@@ -51,54 +59,67 @@ func (s *Set) Expect(m Message, resend func(backstop bool)) *Watchdog {
 // never calls that function after Stop has returned.
 func (w *Watchdog) Stop() (fired bool) {
 	if w.timer.Stop() {
-		return false
+		return false // the message was never overdue
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.stopped = true; w.cancel != nil {
+
+	w.stopped = true
+	if w.cancel != nil {
 		w.cancel()
 	}
 	return w.fired
 }
 
+// run follows an overdue message until it is resent or the Watchdog is stopped.
 func (w *Watchdog) run(resend func(backstop bool)) {
 	ctx, cancel := context.WithCancel(w.set.config.Life)
 	defer cancel()
+
 	w.mu.Lock()
-	if w.cancel = cancel; w.stopped {
+	w.cancel = cancel
+	if w.stopped { // Stop came before there was anything to cancel
 		cancel()
 	}
 	w.mu.Unlock()
 
 	found, backstop := w.awaitEvidence(ctx)
 
+	// Holding mu ensures that resend isn't called after Stop has returned.
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.fired = found && !w.stopped; w.fired {
+	w.fired = found && !w.stopped
+	if w.fired {
 		resend(backstop)
 	}
 }
 
 // awaitEvidence blocks until there is a reason to resend the message or ctx is done.
 func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
-	s, m := w.set, w.message
-	s.syncRoutes() // the endpoint may have been removed; patrol tries again after an error
-	for askAt := time.Now(); ctx.Err() == nil; {
-		v, changed := w.evidence()
-		resendAt, backstop := v.resendAt(m)
+	w.set.syncRoutes() // the endpoint may have been removed; patrol tries again after an error
+
+	nextRound := time.Now()
+	for ctx.Err() == nil {
+		evidence, changed := w.evidence()
+		resendAt, backstop := evidence.resendAt(w.message)
+		hasReason := !resendAt.IsZero()
 		now := time.Now()
-		if !resendAt.IsZero() && !resendAt.After(now) {
+		if hasReason && !resendAt.After(now) {
 			return true, backstop
 		}
+
+		// The backstop and a login's resend are far off, so more probes may give an earlier reason.
 		wakeAt := resendAt
-		if resendAt.IsZero() || backstop || m.Kind.IsLogin() { // more probes may give an earlier reason
-			if !askAt.After(now) {
-				askAt = now.Add(cmp.Or(s.sendRound(m.Limit), roundInterval(m, now.Sub(m.Sent))))
+		if !hasReason || backstop || w.message.Kind.IsLogin() {
+			if !nextRound.After(now) {
+				nextRound = w.askForRound(now)
 			}
-			if wakeAt.IsZero() || askAt.Before(wakeAt) {
-				wakeAt = askAt
+			if !hasReason || nextRound.Before(resendAt) {
+				wakeAt = nextRound
 			}
 		}
+
 		timer := time.NewTimer(wakeAt.Sub(now))
 		select {
 		case <-timer.C:
@@ -110,13 +131,35 @@ func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	return false, false
 }
 
+// askForRound sends a round of probes unless it is too soon, and returns when to ask again.
+func (w *Watchdog) askForRound(now time.Time) time.Time {
+	restOfGap := w.set.sendRound(w.message.Limit)
+	if restOfGap > 0 {
+		return now.Add(restOfGap)
+	}
+
+	age := now.Sub(w.message.Sent)
+	return now.Add(roundInterval(w.message, age))
+}
+
 // evidence returns what is known now, and a channel that is closed when more is known.
 func (w *Watchdog) evidence() (evidence, <-chan struct{}) {
-	s, route := w.set, w.message.Route
-	v := evidence{delay: s.Delay(), overdue: w.Overdue, termWhenSent: w.term, term: s.config.Term()}
+	s := w.set
+	delay := s.Delay()
+	term := s.config.Term()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	v.own, v.hasBetterRoute, v.onlyRoute = route.health, s.bestRankLocked() < route.rank(), len(s.routes) == 1
-	v.first, v.electedAt = s.first, s.electedAt
-	return v, s.changed
+
+	route := w.message.Route
+	return evidence{
+		own:            route.health,
+		hasBetterRoute: s.bestRankLocked() < route.rank(),
+		onlyRoute:      len(s.routes) == 1,
+		first:          s.first,
+		electedAt:      s.electedAt,
+		delay:          delay,
+		overdue:        w.Overdue,
+		termWhenSent:   w.term,
+		term:           term,
+	}, s.changed
 }
