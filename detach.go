@@ -43,7 +43,7 @@ import (
 // client releases it in the background, even if etcd did detach it. If the process dies first, or
 // etcd is still unreachable when the client is closed, the lock may stay held until ttl expires.
 func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err error) {
-	h, c := r.holder()
+	h, c := r.acquisition()
 	if h == nil {
 		return 0, ErrNotHeld
 	}
@@ -58,7 +58,7 @@ func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err
 	token, err = c.core.Detach(ctx, h, ttl)
 	ctx, cancel := protocol.DespiteDetach(ctx)
 	defer cancel()
-	return token, wrap("detach lock", name, Client{client: c}.withErrOf(ctx, began, err))
+	return token, wrap("detach lock", name, Client{client: c}.explainDeadline(ctx, began, err))
 }
 
 // suspiciousTTL is the TTL below which Detach was probably given a number without a unit. It covers
@@ -97,7 +97,7 @@ func (c Client) Extend(ctx context.Context, name string, token int64) (until tim
 	began := time.Now()
 	if err = c.checkRequest(ctx, name); err == nil {
 		until, err = c.core.Extend(ctx, c.prefix+name, token)
-		err = c.withErrOf(ctx, began, err)
+		err = c.explainDeadline(ctx, began, err)
 	}
 	return until, wrap("extend lock", name, err)
 }
@@ -114,7 +114,7 @@ func (c Client) Release(ctx context.Context, name string, token int64) error {
 	began := time.Now()
 	err := c.checkRequest(ctx, name)
 	if err == nil {
-		err = c.withErrOf(ctx, began, c.core.Release(ctx, c.prefix+name, token))
+		err = c.explainDeadline(ctx, began, c.core.Release(ctx, c.prefix+name, token))
 	}
 	return wrap("release lock", name, err)
 }

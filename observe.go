@@ -188,10 +188,10 @@ func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logge
 	case log != nil:
 		handler := log.Handler()
 		records := syncutil.NewFeed(ctx, func(r slog.Record, _ int) { handler.Handle(context.Background(), r) })
-		return slog.New(&logHandler{Handler: handler, prefix: prefix, pass: records.Add})
+		return slog.New(&logHandler{Handler: handler, prefix: prefix, forward: records.Add})
 	case debugEnabled():
 		handler := slog.NewTextHandler(os.Stdout, &slog.HandlerOptions{Level: slog.LevelDebug})
-		return slog.New(&logHandler{Handler: handler, prefix: prefix, pass: func(r slog.Record) { handler.Handle(context.Background(), r) }})
+		return slog.New(&logHandler{Handler: handler, prefix: prefix, forward: func(r slog.Record) { handler.Handle(context.Background(), r) }})
 	}
 	return slog.New(slog.DiscardHandler)
 }
@@ -201,8 +201,8 @@ func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logge
 // keepalives or loss notifications.
 type logHandler struct {
 	slog.Handler
-	prefix string
-	pass   func(slog.Record)
+	prefix  string
+	forward func(slog.Record)
 }
 
 func (h *logHandler) Handle(_ context.Context, r slog.Record) error {
@@ -211,7 +211,7 @@ func (h *logHandler) Handle(_ context.Context, r slog.Record) error {
 		readable.AddAttrs(h.readable(a))
 		return true
 	})
-	h.pass(readable)
+	h.forward(readable)
 	return nil
 }
 
