@@ -60,20 +60,35 @@ func (c Client) Stats() Stats {
 	if c.client == nil {
 		return Stats{Err: ErrClosed}
 	}
+
 	s := c.core.Stats()
 	remaining, err := c.core.Health()
-	if err != nil && err != ErrClosed {
-		err = &callError{err: err} // for encoding/json
+	if err != nil && err != ErrClosed { // ErrClosed is already encoded as text
+		err = &callError{err: err} // makes encoding/json write the message
 	}
+
 	return Stats{
-		Err: err, Remaining: remaining,
-		Held: int(s.Held.Load()), Waiting: int(s.Waiting.Load()), Queued: int(s.Queued.Load()),
-		Acquired: s.Acquired.Load(), Refused: c.refused.Load(), Released: s.Released.Load(),
-		LostLease: s.LostLease.Load(), LostKey: s.LostKey.Load(),
-		WaitTime: time.Duration(c.waitTime.Load()),
-		Sessions: s.Leases, LastRenewal: s.LastRenewal, RenewalDelay: s.RenewalDelay,
-		Requests: s.Requests, Hedges: s.Resends, Transactions: s.Transactions, Operations: s.Operations,
-		Watches: s.Watches, StreamsMoved: s.StreamsMoved, EventsMissed: c.observer.missed(),
+		Err:          err,
+		Remaining:    remaining,
+		Held:         int(s.Held.Load()),
+		Waiting:      int(s.Waiting.Load()),
+		Queued:       int(s.Queued.Load()),
+		Acquired:     s.Acquired.Load(),
+		Refused:      c.refused.Load(),
+		Released:     s.Released.Load(),
+		LostLease:    s.LostLease.Load(),
+		LostKey:      s.LostKey.Load(),
+		WaitTime:     time.Duration(c.waitTime.Load()),
+		Sessions:     s.Leases,
+		LastRenewal:  s.LastRenewal,
+		RenewalDelay: s.RenewalDelay,
+		Requests:     s.Requests,
+		Hedges:       s.Resends,
+		Transactions: s.Transactions,
+		Operations:   s.Operations,
+		Watches:      s.Watches,
+		StreamsMoved: s.StreamsMoved,
+		EventsMissed: c.observer.missed(),
 	}
 }
 
@@ -166,12 +181,14 @@ func (o *observer) changed(h *holds.Hold, elapsed time.Duration, cause error) {
 	o.feed.Add(e)
 }
 
+// refused reports that a call acquired no lock. o may be nil.
 func (o *observer) refused(name string, began time.Time, err error) {
 	if o != nil {
 		o.feed.Add(Event{Kind: Refused, Name: name, Elapsed: time.Since(began), Err: err})
 	}
 }
 
+// missed returns the number of dropped events. o may be nil.
 func (o *observer) missed() int64 {
 	if o == nil {
 		return 0
