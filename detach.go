@@ -43,28 +43,35 @@ import (
 // client releases it in the background, even if etcd did detach it. If the process dies first, or
 // etcd is still unreachable when the client is closed, the lock may stay held until ttl expires.
 func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err error) {
-	h, c := r.acquisition()
-	if h == nil {
+	hold, c := r.acquisition()
+	if hold == nil {
 		return 0, ErrNotHeld
 	}
-	name, _ := nameOf(h, c.prefix)
-	if err := checkDetach(ctx, h, ttl); err != nil {
+
+	name, _ := nameOf(hold, c.prefix)
+	if err := checkDetach(ctx, hold, ttl); err != nil {
 		return 0, wrap("detach lock", name, err)
 	}
 	if ttl < suspiciousTTL {
-		c.core.Log().Warn("locker: the TTL passed to Detach is a time.Duration, which counts nanoseconds; multiply it by time.Second", "name", name, "ttl", ttl)
+		c.core.Log().Warn("locker: the TTL passed to Detach is a time.Duration, which counts nanoseconds; multiply it by time.Second",
+			"name", name, "ttl", ttl)
 	}
+
 	began := time.Now()
-	token, err = c.core.Detach(ctx, h, ttl)
+	token, err = c.core.Detach(ctx, hold, ttl)
+
+	// Detaching cancels the context of a callback, which must not show up in the error.
 	ctx, cancel := protocol.DespiteDetach(ctx)
 	defer cancel()
-	return token, wrap("detach lock", name, Client{client: c}.explainDeadline(ctx, began, err))
+	err = Client{client: c}.explainDeadline(ctx, began, err)
+	return token, wrap("detach lock", name, err)
 }
 
 // suspiciousTTL is the TTL below which Detach was probably given a number without a unit. It covers
 // any number of seconds, and a day in milliseconds.
 const suspiciousTTL = 100 * time.Millisecond
 
+// checkDetach validates the arguments of Detach, and the kind of lock.
 func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
 	const plainOnly = "only plain locks can be detached, not "
 	switch {
@@ -76,7 +83,7 @@ func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
 		return fmt.Errorf("TTL %v is longer than a year", ttl)
 	case keys.IsRW(h.Name):
 		return errors.New(plainOnly + "a read-write lock")
-	case keys.QueueOf(h.Name) != h.Name:
+	case holdsSlot(h):
 		return errors.New(plainOnly + "a semaphore slot or a partition")
 	case h.Job:
 		return errors.New(plainOnly + "the lock of a job")
@@ -95,10 +102,12 @@ func checkDetach(ctx context.Context, h *holds.Hold, ttl time.Duration) error {
 // or may not have been extended, and it is safe to retry.
 func (c Client) Extend(ctx context.Context, name string, token int64) (until time.Time, err error) {
 	began := time.Now()
-	if err = c.checkRequest(ctx, name); err == nil {
-		until, err = c.core.Extend(ctx, c.prefix+name, token)
-		err = c.explainDeadline(ctx, began, err)
+	if err := c.checkRequest(ctx, name); err != nil {
+		return time.Time{}, wrap("extend lock", name, err)
 	}
+
+	until, err = c.core.Extend(ctx, c.prefix+name, token)
+	err = c.explainDeadline(ctx, began, err)
 	return until, wrap("extend lock", name, err)
 }
 
@@ -112,9 +121,11 @@ func (c Client) Extend(ctx context.Context, name string, token int64) (until tim
 // can affect a later holder; the retry returns ErrLost if the first call did take effect.
 func (c Client) Release(ctx context.Context, name string, token int64) error {
 	began := time.Now()
-	err := c.checkRequest(ctx, name)
-	if err == nil {
-		err = c.explainDeadline(ctx, began, c.core.Release(ctx, c.prefix+name, token))
+	if err := c.checkRequest(ctx, name); err != nil {
+		return wrap("release lock", name, err)
 	}
+
+	err := c.core.Release(ctx, c.prefix+name, token)
+	err = c.explainDeadline(ctx, began, err)
 	return wrap("release lock", name, err)
 }

@@ -158,14 +158,17 @@ type observer struct {
 	prefix string
 }
 
-func newObserver(ctx context.Context, f *func(Event), prefix string) *observer {
-	if f == nil || *f == nil {
+// newObserver returns nil if there is no callback.
+func newObserver(ctx context.Context, callback *func(Event), prefix string) *observer {
+	if callback == nil || *callback == nil {
 		return nil
 	}
-	return &observer{prefix: prefix, feed: syncutil.NewFeed(ctx, func(e Event, missed int) {
+
+	deliver := func(e Event, missed int) {
 		e.Missed = missed
-		(*f)(e)
-	})}
+		(*callback)(e)
+	}
+	return &observer{feed: syncutil.NewFeed(ctx, deliver), prefix: prefix}
 }
 
 // changed reports that a lock was acquired (if cause is nil), released or lost.
@@ -174,7 +177,8 @@ func (o *observer) changed(h *holds.Hold, elapsed time.Duration, cause error) {
 	e := Event{Kind: Acquired, Name: name, Slot: slot, Token: h.Token, Elapsed: elapsed}
 	switch {
 	case errors.Is(cause, ErrLost):
-		e.Kind, e.Err = Lost, cause
+		e.Kind = Lost
+		e.Err = cause
 	case cause != nil:
 		e.Kind = Released
 	}
@@ -203,14 +207,21 @@ func (o *observer) missed() int64 {
 func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logger {
 	switch {
 	case log != nil:
+		// The user's handler may block, so it gets the records on a separate goroutine.
 		handler := log.Handler()
-		records := syncutil.NewFeed(ctx, func(r slog.Record, _ int) { handler.Handle(context.Background(), r) })
+		records := syncutil.NewFeed(ctx, func(r slog.Record, _ int) {
+			handler.Handle(context.Background(), r)
+		})
 		return slog.New(&logHandler{Handler: handler, prefix: prefix, forward: records.Add})
+
 	case debugEnabled():
 		handler := slog.NewTextHandler(os.Stdout, &slog.HandlerOptions{Level: slog.LevelDebug})
-		return slog.New(&logHandler{Handler: handler, prefix: prefix, forward: func(r slog.Record) { handler.Handle(context.Background(), r) }})
+		write := func(r slog.Record) { handler.Handle(context.Background(), r) }
+		return slog.New(&logHandler{Handler: handler, prefix: prefix, forward: write})
+
+	default:
+		return slog.New(slog.DiscardHandler)
 	}
-	return slog.New(slog.DiscardHandler)
 }
 
 // A logHandler rewrites records for the user and forwards them. The user's handler receives them in
