@@ -22,13 +22,13 @@ import (
 
 // A child is the guard's view of the command, which runs in its own process group.
 type child struct {
-	group   int           // the command's process group ID, which is also its PID
-	run     int           // the process group ID of `locker run`
-	running bool          // the command has not exited
-	result  error         // how the command exited; nil for exit status 0
-	stopped unix.Signal   // the signal that stopped the command; 0 once it is resumed
-	killed  time.Duration // when the descendants were first sent SIGKILL, or 0
-	warned  bool          // warn has printed its message
+	group      int           // the command's process group ID, which is also its PID
+	runGroup   int           // the process group ID of `locker run`
+	running    bool          // the command has not exited
+	result     error         // how the command exited; nil for exit status 0
+	stopSignal unix.Signal   // the signal that stopped the command; 0 once it is resumed
+	killedAt   time.Duration // when the descendants were first sent SIGKILL, or 0
+	warned     bool          // warn has printed its message
 
 	settings *unix.Termios // the terminal's original settings; nil if they need not be restored
 }
@@ -43,7 +43,7 @@ func startChild(argv []string) (*child, error) {
 	front := terminal.ForegroundOf(0) == group && terminal.ForegroundOf(1) == group
 	attr := &syscall.SysProcAttr{Setpgid: true, Foreground: front}
 	proc.SetParentDeathSignal(attr, unix.SIGKILL)
-	c := &child{run: group, running: true, settings: terminal.SettingsUnder(group)}
+	c := &child{runGroup: group, running: true, settings: terminal.SettingsUnder(group)}
 	// Avoid os/exec, whose Wait doesn't report stopped processes as reap does.
 	start := func(path string, argv []string) (err error) {
 		c.group, err = syscall.ForkExec(path, argv, &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
@@ -79,7 +79,7 @@ func (c *child) reap() (none bool) {
 			return false
 		case pid != c.group:
 		case w.Stopped():
-			c.stopped = w.StopSignal()
+			c.stopSignal = w.StopSignal()
 		case w.Signaled():
 			c.running, c.result = false, exit.BySignal(w.Signal())
 		case w.ExitStatus() != 0:
@@ -129,15 +129,15 @@ func (c *child) leaveTerminal() {
 	if !errors.As(c.result, new(exit.BySignal)) {
 		c.settings = nil
 	}
-	terminal.TakeBack(c.group, c.run, c.settings)
+	terminal.TakeBack(c.group, c.runGroup, c.settings)
 }
 
-// warn prints a warning, once, if processes are still alive a second after SIGKILL.
-func (c *child) warn(now time.Duration) {
+// warnIfStuck prints a warning, once, if processes are still alive a second after SIGKILL.
+func (c *child) warnIfStuck(now time.Duration) {
 	switch {
-	case c.killed == 0:
-		c.killed = now
-	case now > c.killed+time.Second && !c.warned:
+	case c.killedAt == 0:
+		c.killedAt = now
+	case now > c.killedAt+time.Second && !c.warned:
 		c.warned = true
 		show.Notice("waiting for processes that are stuck in the kernel and survived SIGKILL: %s", proc.NamesOf(proc.Family(c.group, nil)))
 	}
@@ -146,18 +146,18 @@ func (c *child) warn(now time.Duration) {
 // resume continues the command if terminal job control has stopped it, so that it doesn't sit idle
 // while holding the locks.
 func (c *child) resume() {
-	switch c.stopped {
+	switch c.stopSignal {
 	case unix.SIGTSTP:
 		// Don't block, because terminal output may be stopped too.
 		go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended)
 	case unix.SIGTTIN, unix.SIGTTOU:
-		if c.settings = terminal.SettingsUnder(c.run); c.settings == nil {
+		if c.settings = terminal.SettingsUnder(c.runGroup); c.settings == nil {
 			return // retry on the next call, when `locker run` may be in the foreground
 		}
 		terminal.SetForeground(c.group)
 	default:
 		return
 	}
-	c.stopped = 0
+	c.stopSignal = 0
 	unix.Kill(-c.group, unix.SIGCONT)
 }

@@ -66,7 +66,7 @@ func Main(args []string) error {
 		return err
 	}
 	fmt.Fprintln(socket, c.group)
-	s := supervisor{child: c, orders: orders, leave: leave, deadline: first.deadline}
+	s := supervisor{child: c, orders: orders, leaveRunning: leave, deadline: first.deadline}
 	err = s.run()
 	var ended exit.BySignal
 	errors.As(err, &ended)

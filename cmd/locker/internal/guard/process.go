@@ -22,7 +22,7 @@ import (
 // A Process is the handle through which `locker run` controls the guard.
 type Process struct {
 	cmd      *exec.Cmd
-	orders   *os.File      // the socket to the guard; see Main
+	socket   *os.File      // the socket to the guard; see Main
 	Exited   chan struct{} // closed when the guard has exited
 	Deadline time.Duration // the last deadline sent; 0 until the command is allowed to start
 	spared   []int         // processes that predate the guard, as after exec in a script
@@ -46,7 +46,7 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 	}
 	defer unix.Close(sockets[1]) // the guard inherits it
 	unix.CloseOnExec(sockets[0])
-	g.orders = os.NewFile(uintptr(sockets[0]), proc.GuardArg)
+	g.socket = os.NewFile(uintptr(sockets[0]), proc.GuardArg)
 	program, err := proc.Self()
 	if err == nil {
 		g.cmd = exec.Command(program, proc.GuardArg, strconv.Itoa(sockets[1]))
@@ -59,7 +59,7 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 		err = g.cmd.Start()
 	}
 	if err != nil {
-		g.orders.Close()
+		g.socket.Close()
 		return nil, fmt.Errorf("start guard process: %w", err)
 	}
 	// SIGTTOU would stop this process if it wrote to the terminal from the background.
@@ -72,7 +72,7 @@ func Start(argv, environment []string, leave bool) (*Process, error) {
 	for _, word := range argv {
 		lines = fmt.Appendf(lines, "%q\n", word)
 	}
-	g.orders.Write(lines) // fails only if the guard has exited
+	g.socket.Write(lines) // fails only if the guard has exited
 	return g, nil
 }
 
@@ -91,7 +91,7 @@ func (g *Process) Terminate() { g.send(order{deadline: g.Deadline, terminate: 1}
 // send writes an order without blocking. It ignores errors, because a guard that gets no more
 // orders kills the command at the last deadline it received.
 func (g *Process) send(o order) {
-	unix.SendmsgN(int(g.orders.Fd()), fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.terminate), nil, nil, unix.MSG_DONTWAIT)
+	unix.SendmsgN(int(g.socket.Fd()), fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.terminate), nil, nil, unix.MSG_DONTWAIT)
 	g.cmd.Process.Signal(unix.SIGCONT) // in case the guard is stopped
 }
 
@@ -115,7 +115,7 @@ func (g *Process) Result() (cutShort bool, err error) {
 // responses returns what the guard has written to the socket; see [Main].
 func (g *Process) responses() (group int, s syscall.Signal, cutShort bool) {
 	text := make([]byte, 40)
-	n, _, _ := unix.Recvfrom(int(g.orders.Fd()), text, unix.MSG_DONTWAIT)
+	n, _, _ := unix.Recvfrom(int(g.socket.Fd()), text, unix.MSG_DONTWAIT)
 	fmt.Sscan(string(text[:max(n, 0)]), &group, (*int)(&s), &cutShort)
 	return group, s, cutShort
 }
@@ -136,7 +136,7 @@ func (g *Process) Stop() {
 	if g.cmd.ProcessState.ExitCode() < 0 {
 		g.killAll()
 	}
-	g.orders.Close()
+	g.socket.Close()
 }
 
 // killAll kills the command's processes in place of a guard that was itself killed.

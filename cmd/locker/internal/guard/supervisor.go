@@ -29,23 +29,23 @@ const (
 // A supervisor follows the orders of `locker run` until the command and its descendants have
 // exited. All times are readings of [proc.Clock].
 type supervisor struct {
-	child  *child
-	orders *inbox
-	leave  bool // don't wait for or kill the processes that the command leaves behind
+	child        *child
+	orders       *inbox
+	leaveRunning bool // don't wait for or kill the processes that the command leaves behind
 
 	// The state that follows from the orders, or from their absence:
 	deadline    time.Duration
-	stop        bool // kill everything, because `locker run` ordered it or has exited
-	alone       bool // `locker run` exited without that order, so it must have been killed
-	late        bool // the deadline passed without an order
+	killNow     bool // kill everything, because `locker run` ordered it or has exited
+	runDied     bool // `locker run` exited without that order, so it must have been killed
+	expired     bool // the deadline passed without an order
 	terminating bool // the command was sent SIGTERM because the locks are about to be lost
 	hurry       bool // a signal asked the command to exit
 
 	// The shutdown stages of the processes that the command leaves behind:
-	exited   time.Duration // when the command exited; 0 while it runs
-	idle     time.Duration // when they stopped working for the command or the wait was cut short, or 0
-	named    bool          // they were sent SIGTERM and listed in a message
-	cutShort bool          // some of them were still working for the command at that point
+	exitedAt  time.Duration // when the command exited; 0 while it runs
+	idleSince time.Duration // when they stopped working for the command or the wait was cut short, or 0
+	signaled  bool          // they were sent SIGTERM and listed in a message
+	cutShort  bool          // some of them were still working for the command at that point
 }
 
 // run returns once the command and all its descendants have exited, or only the command if s.leave
@@ -60,18 +60,18 @@ func (s *supervisor) run() error {
 			s.child.leaveTerminal() // one of the command's jobs may have had the terminal
 			return s.result()
 		}
-		if !s.child.running && s.exited == 0 {
-			s.exited = now
+		if !s.child.running && s.exitedAt == 0 {
+			s.exitedAt = now
 			s.child.leaveTerminal() // so that Ctrl-C reaches a script that continues
-			if s.leave && !s.stop && !s.terminating {
+			if s.leaveRunning && !s.killNow && !s.terminating {
 				return s.child.result
 			}
 		}
 		s.windDown(now)
-		s.late = s.late || !s.stop && now >= s.deadline
+		s.expired = s.expired || !s.killNow && now >= s.deadline
 		if s.mustKill(now) {
 			s.child.signalAll(unix.SIGKILL)
-			s.child.warn(now)
+			s.child.warnIfStuck(now)
 			pause = 10 * time.Millisecond
 		}
 	}
@@ -82,10 +82,10 @@ func (s *supervisor) readOrders(now time.Duration) {
 	for s.orders.ready(0) {
 		o, err := s.orders.next()
 		if err != nil {
-			s.stop, s.alone, s.orders.fd = true, true, -1
+			s.killNow, s.runDied, s.orders.fd = true, true, -1
 			return
 		}
-		s.deadline, s.stop = o.deadline, o.deadline == 0
+		s.deadline, s.killNow = o.deadline, o.deadline == 0
 		if o.signal != 0 {
 			s.pass(o.signal, now)
 		}
@@ -104,8 +104,8 @@ func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	case !exit.Urgent(signal, s.child.running):
 	case s.child.running:
 		s.hurry = true
-	case s.idle == 0:
-		s.idle = now - lingerTimeout
+	case s.idleSince == 0:
+		s.idleSince = now - lingerTimeout
 		s.child.result = cmp.Or(s.child.result, error(exit.BySignal(signal)))
 	}
 }
@@ -116,26 +116,26 @@ func (s *supervisor) windDown(now time.Duration) {
 	if s.child.running {
 		return
 	}
-	if s.idle == 0 && (s.hurry || exit.StatusOf(s.child.result) > exit.Signal || now >= s.exited+finishTimeout || !proc.AtWork(s.child.group)) {
-		s.idle = now
+	if s.idleSince == 0 && (s.hurry || exit.StatusOf(s.child.result) > exit.Signal || now >= s.exitedAt+finishTimeout || !proc.AtWork(s.child.group)) {
+		s.idleSince = now
 	}
-	if s.idle != 0 && !s.named && now >= s.idle+lingerTimeout {
-		s.named, s.cutShort = true, proc.AtWork(s.child.group)
-		s.child.terminateLeftBehind(s.idle >= s.exited+finishTimeout)
+	if s.idleSince != 0 && !s.signaled && now >= s.idleSince+lingerTimeout {
+		s.signaled, s.cutShort = true, proc.AtWork(s.child.group)
+		s.child.terminateLeftBehind(s.idleSince >= s.exitedAt+finishTimeout)
 	}
 }
 
 // mustKill reports whether it is time for SIGKILL.
 func (s *supervisor) mustKill(now time.Duration) bool {
-	return s.stop || s.late || s.idle != 0 && now >= s.idle+lingerTimeout+killDelay
+	return s.killNow || s.expired || s.idleSince != 0 && now >= s.idleSince+lingerTimeout+killDelay
 }
 
 // result returns the outcome once all processes have exited.
 func (s *supervisor) result() error {
 	switch {
-	case s.late && !s.terminating: // when terminating, `locker run` reports the reason itself
+	case s.expired && !s.terminating: // when terminating, `locker run` reports the reason itself
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` did not confirm in time that it still held the locks"}
-	case s.alone:
+	case s.runDied:
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` died"}
 	}
 	return s.child.result

@@ -26,8 +26,8 @@ func Name(pid int) string {
 
 // The initial namespaces have the same inode numbers on every Linux system.
 const (
-	hostPIDs = "pid:[4026531836]"
-	hostName = "uts:[4026531838]"
+	hostPIDNamespace = "pid:[4026531836]"
+	hostUTSNamespace = "uts:[4026531838]"
 )
 
 // foreignPIDNamespace returns the number of this process's PID namespace if the process is in a
@@ -35,13 +35,13 @@ const (
 // sharing the host's UTS namespace or, under Docker, by using host networking.
 func foreignPIDNamespace() string {
 	pids, err := os.Readlink("/proc/self/ns/pid")
-	if err != nil || pids == hostPIDs {
+	if err != nil || pids == hostPIDNamespace {
 		return ""
 	}
 	name, _ := os.Readlink("/proc/self/ns/uts")
 	// This setting exists only in the host's network namespace.
 	_, err = os.Stat("/proc/sys/net/core/netdev_budget")
-	if name != hostName && err != nil {
+	if name != hostUTSNamespace && err != nil {
 		return ""
 	}
 	return strings.Trim(pids, "pid:[]")

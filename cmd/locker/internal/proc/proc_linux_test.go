@@ -22,7 +22,7 @@ func TestProcessName(t *testing.T) {
 	}
 	host, err := os.Hostname()
 	require.NoError(t, err)
-	if link, _ := os.Readlink("/proc/self/ns/pid"); link != hostPIDs {
+	if link, _ := os.Readlink("/proc/self/ns/pid"); link != hostPIDNamespace {
 		t.Skip("this is a container")
 	}
 	require.Equal(t, fmt.Sprintf("%s:%d", host, os.Getpid()), Name(os.Getpid()))

@@ -21,7 +21,7 @@ import (
 func TestAcquirer_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		run := acquirer{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, ctx: t.Context(), o: Options{value: "first"}, names: []string{"a"}, tried: make([]tried, 1)}
+		run := acquirer{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, ctx: t.Context(), opts: Options{value: "first"}, names: []string{"a"}, acquired: make([]acquisition, 1)}
 		require.True(t, run.Try(0))
 		server.Freeze()
 		began := time.Now()
@@ -41,8 +41,8 @@ func TestAcquirer_Detached(t *testing.T) {
 		require.NoError(t, err)
 		run := acquirer{
 			held: &held{Conn: new(connect.Settings).NewConn(server.NewClient()), lost: context.Background()},
-			ctx:  t.Context(), say: &announcer{disabled: true}, names: []string{"job"},
-			o: Options{value: "cron", try: true, busy: exit.Denied, names: []string{"job"}},
+			ctx:  t.Context(), announcer: &announcer{disabled: true}, names: []string{"job"},
+			opts: Options{value: "cron", try: true, busyStatus: exit.Denied, names: []string{"job"}},
 		}
 		err = run.Wait(0)
 		require.Equal(t, exit.Denied, exit.StatusOf(err))
@@ -50,13 +50,13 @@ func TestAcquirer_Detached(t *testing.T) {
 
 		_, err = server.Etcd().Put(t.Context(), keys.Tick("job"), "1999-01-01T00:00:00Z")
 		require.NoError(t, err)
-		run.o.every, run.o.tick = cli.Duration(24*time.Hour), time.Now()
+		run.opts.every, run.opts.tick = cli.Duration(24*time.Hour), time.Now()
 		require.Regexp(t, `expires in \w+; the job is overdue: it last succeeded for tick `, run.Wait(0).Error())
 
 		waiting, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		run.ctx = waiting
-		run.o.try = false
+		run.opts.try = false
 		require.ErrorContains(t, run.Wait(0), `held by "ops"; the job is overdue`)
 	})
 }
@@ -64,7 +64,7 @@ func TestAcquirer_Detached(t *testing.T) {
 // A run that cannot get its lock must not retry just because -busy-status looks like an outage.
 func TestTransient(t *testing.T) {
 	for status := range 256 {
-		require.False(t, transient((&Options{busy: status}).denied("held by the caller")), status)
+		require.False(t, transient((&Options{busyStatus: status}).denied("held by the caller")), status)
 	}
 	require.True(t, transient(new(connect.Settings).Explain(locker.ErrNoAnswer)))
 	require.True(t, transient(locker.ErrLost))

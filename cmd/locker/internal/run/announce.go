@@ -26,11 +26,11 @@ const (
 // An announcer reports what `locker run` or `locker acquire` is waiting for. It is not safe for
 // concurrent use.
 type announcer struct {
-	disabled bool
-	waiting  string        // the lock or semaphore last announced, until it is acquired
-	began    time.Time     // when the current wait began
-	retried  time.Time     // when a retry was last announced
-	written  chan struct{} // closed once the latest line has been written
+	disabled   bool
+	waitingFor string        // the lock or semaphore last announced, until it is acquired
+	began      time.Time     // when the current wait began
+	retried    time.Time     // when a retry was last announced
+	written    chan struct{} // closed once the latest line has been written
 }
 
 // say writes a line to standard error, after any earlier ones. It doesn't wait for the write, which
@@ -50,10 +50,10 @@ func (a *announcer) say(text string) {
 // acquired reports the end of a wait that follow has announced, so that the last line in this
 // host's log doesn't name another host as the holder.
 func (a *announcer) acquired() {
-	if a.waiting != "" {
-		a.say("acquired " + a.waiting + " after " + a.waited())
+	if a.waitingFor != "" {
+		a.say("acquired " + a.waitingFor + " after " + a.waited())
 	}
-	a.waiting, a.began = "", time.Time{}
+	a.waitingFor, a.began = "", time.Time{}
 }
 
 // retrying reports that the wait continues after an error, at most once per repeatInterval.
@@ -67,8 +67,8 @@ func (a *announcer) retrying(err error) {
 // waited returns how long the wait has lasted.
 func (a *announcer) waited() string { return time.Since(a.began).Round(time.Second).String() }
 
-// place describes this program's position in the queue.
-func place(c *connect.Conn, waiters []keys.Waiter) string {
+// queuePosition describes this program's position in the queue.
+func queuePosition(c *connect.Conn, waiters []keys.Waiter) string {
 	own := c.Etcd.Leases()
 	before := slices.IndexFunc(waiters, func(w keys.Waiter) bool {
 		return slices.ContainsFunc(own, func(l *etcd.Lease) bool { return int64(l.ID) == w.Lease })
@@ -128,18 +128,18 @@ func (a *announcer) poll(ctx context.Context, what string, r *queueReader) {
 		// and is read only for a line that will be printed.
 		status.holder = state.WithExpiry(ctx, r.conn.Etcd, status.holder)
 		a.say("waiting for " + what + waited + status.String())
-		last, said, a.waiting = text, time.Now(), what
+		last, said, a.waitingFor = text, time.Now(), what
 	}
 }
 
 // A queueStatus describes who holds a lock and where this program is in the queue. The zero value
 // means that both are unknown, and prints as "".
 type queueStatus struct {
-	holder        state.Holder // the first one, if there are several
-	heldBy, place string
+	holder           state.Holder // the first one, if there are several
+	heldBy, position string
 }
 
-func (s queueStatus) String() string { return s.heldBy + s.holder.LeaseNote() + s.place }
+func (s queueStatus) String() string { return s.heldBy + s.holder.LeaseNote() + s.position }
 
 // A queueReader reads the queue of a lock or semaphore, and notices handoffs between its reads.
 type queueReader struct {
@@ -163,7 +163,7 @@ func (r *queueReader) read(ctx context.Context) queueStatus {
 		r.since = time.Now().Format(" since 15:04")
 	}
 	r.token = h.Token
-	status := queueStatus{holder: h, place: "; " + place(r.conn, waiters)}
+	status := queueStatus{holder: h, position: "; " + queuePosition(r.conn, waiters)}
 	if !r.semaphore {
 		status.heldBy = ", held by " + h.String() + r.since
 		if len(holders) > 1 {

@@ -83,7 +83,7 @@ func (h *held) detach(name string, ttl time.Duration, w io.Writer) error {
 		return writeToken(ctx, w, token)
 	})
 	h.hurry = errors.As(err, new(exit.BySignal))
-	released, _ := atEnd(h, func() bool {
+	released, _ := runCleanup(h, func() bool {
 		undone := err != nil && h.undoDetach(name, token)
 		return h.Close() == nil && undone
 	})

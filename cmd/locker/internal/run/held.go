@@ -21,15 +21,15 @@ import (
 // held is the set of locks that one `locker run` holds.
 type held struct {
 	*connect.Conn
-	reports []locker.Report // in acquisition order
-	tokens  []int64         // in command-line order
-	lost    context.Context // canceled when any of the locks is no longer held
-	forget  []context.CancelFunc
-	job     job.Job          // read while holding the lock, if the run has a tick
-	signals <-chan os.Signal // signals that this program receives after the wait
-	hurry   bool             // a signal killed the command or asked this program to exit
-	over    chan struct{}    // closed cleanupTimeout after atEnd first sees hurry
-	failed  bool             // the run has failed with an error that will be printed
+	reports        []locker.Report // in acquisition order
+	tokens         []int64         // in command-line order
+	lost           context.Context // canceled when any of the locks is no longer held
+	cancels        []context.CancelFunc
+	job            job.Job          // read while holding the lock, if the run has a tick
+	signals        <-chan os.Signal // signals that this program receives after the wait
+	hurry          bool             // a signal killed the command or asked this program to exit
+	cleanupExpired chan struct{}    // closed cleanupTimeout after atEnd first sees hurry
+	failed         bool             // the run has failed with an error that will be printed
 }
 
 // heldVariable lists the locks, slots, and read and write locks that a command's callers hold, as
@@ -65,27 +65,27 @@ func (h *held) remaining() time.Duration {
 	return least
 }
 
-// cleanupTimeout bounds the total time that [atEnd] waits after a signal. Together with the time
+// cleanupTimeout bounds the total time that [runCleanup] waits after a signal. Together with the time
 // allowed for processes that the command leaves behind, it lets `locker run` exit within 5 s, well
 // before `docker stop` kills it at 10 s.
 const cleanupTimeout = 3 * time.Second
 
-// atEnd calls f, one of the cleanup steps of a run, and reports whether f returned. After a signal,
+// runCleanup calls f, one of the cleanup steps of a run, and reports whether f returned. After a signal,
 // all steps together get cleanupTimeout. If that expires, f is left running until the process
 // exits.
-func atEnd[T any](h *held, f func() T) (result T, ended bool) {
+func runCleanup[T any](h *held, f func() T) (result T, ended bool) {
 	results := make(chan T, 1)
 	go func() { results <- f() }()
 	for {
-		if h.hurry && h.over == nil {
+		if h.hurry && h.cleanupExpired == nil {
 			over := make(chan struct{})
 			time.AfterFunc(cleanupTimeout, func() { close(over) })
-			h.over = over
+			h.cleanupExpired = over
 		}
 		select {
 		case result = <-results:
 			return result, true
-		case <-h.over:
+		case <-h.cleanupExpired:
 			return result, false
 		case s := <-h.signals:
 			h.hurry = h.hurry || exit.Urgent(s, false)
@@ -97,7 +97,7 @@ func atEnd[T any](h *held, f func() T) (result T, ended bool) {
 // respond, the locks are released when their lease expires.
 func (h *held) releaseAll() (lost error) {
 	type result struct{ lost, releaseErr error }
-	r, ended := atEnd(h, func() (r result) {
+	r, ended := runCleanup(h, func() (r result) {
 		r.lost, r.releaseErr = h.release()
 		return r
 	})
@@ -111,7 +111,7 @@ func (h *held) releaseAll() (lost error) {
 }
 
 func (h *held) release() (lost, releaseErr error) {
-	for _, forget := range slices.Backward(h.forget) {
+	for _, forget := range slices.Backward(h.cancels) {
 		forget()
 	}
 	for _, r := range slices.Backward(h.reports) {

@@ -40,17 +40,17 @@ func (h *held) runOnce(o Options, run func() error) error {
 		show.Notice("%s also ran %s ago, in the previous interval; if this happens every time, shift the -every intervals, for example with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
 	}
 	if err := run(); err != nil {
-		return h.fail(o, err)
+		return h.recordFailure(o, err)
 	}
 	success := h.job.Succeed(keys.Success{Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}, o.nextTick(h.job))
-	if err := h.finish(success); err != nil {
+	if err := h.recordCompletion(success); err != nil {
 		return fmt.Errorf("%s succeeded, but the tick may not have been recorded, so it may run again: %w", o.argv[0], err)
 	}
 	return nil
 }
 
-// fail records a run that failed with err, and returns the error to report.
-func (h *held) fail(o Options, err error) error {
+// recordFailure records a run that failed with err, and returns the error to report.
+func (h *held) recordFailure(o Options, err error) error {
 	// After a signal, recording the failure counts toward cleanupTimeout.
 	h.hurry = h.hurry || exit.StatusOf(err) > exit.Signal
 	failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
@@ -59,14 +59,14 @@ func (h *held) fail(o Options, err error) error {
 	// tick, as Schedule does after a panic. Never skip after a signal, which may be the cause, or
 	// for a numeric tick, because rerunning a failed pipeline must not pass without doing anything.
 	case errors.Is(err, errCutShort) && !h.hurry && !job.IsNumber(o.tick):
-		if unrecorded := h.finish(failure.Skip(o.nextTick(h.job))); unrecorded != nil {
+		if unrecorded := h.recordCompletion(failure.Skip(o.nextTick(h.job))); unrecorded != nil {
 			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w", err, unrecorded)
 		}
 		return fmt.Errorf("%w; this tick will not be retried", err)
 	case isLockLoss(err): // only the holder may write the record
 	default:
 		// Only monitoring needs this record, so it gets one attempt and its error is ignored.
-		atEnd(h, func() error { return h.record(failure) })
+		runCleanup(h, func() error { return h.record(failure) })
 	}
 	return err
 }
@@ -83,7 +83,7 @@ func (o *Options) isComplete(j job.Job) bool {
 // explainSkip reports that the tick is complete, if the user asked for progress or the skip may be
 // a mistake.
 func (h *held) explainSkip(o Options) {
-	later, flag := o.laterThan(h.job.Tick), "-once"
+	later, flag := o.laterTickNote(h.job.Tick), "-once"
 	if later == "" && !o.isVerbose() {
 		return
 	}
@@ -105,10 +105,10 @@ func (h *held) explainSkip(o Options) {
 	show.Notice("%s %s for tick %s%s; %s", show.Text(o.names[0]), ran, job.ShowTick(h.job.Tick), later, advice)
 }
 
-// laterThan returns text for a message if the last completed tick is later than this run's, and ""
+// laterTickNote returns text for a message if the last completed tick is later than this run's, and ""
 // otherwise. That happens if the hosts disagree about the time, or if the ticks wrap around, as
 // week numbers do in January, which would keep the job from running for a year.
-func (o *Options) laterThan(last time.Time) string {
+func (o *Options) laterTickNote(last time.Time) string {
 	switch {
 	case !last.After(o.tick):
 		return ""
@@ -147,10 +147,10 @@ func (o *Options) nextTick(j job.Job) time.Time {
 	return j.Next // a Schedule of the same job still expects its next tick
 }
 
-// finish stores an update that completes the tick. It retries for as long as the lock is held,
+// recordCompletion stores an update that completes the tick. It retries for as long as the lock is held,
 // because otherwise the job would run again.
-func (h *held) finish(u keys.Update) error {
-	err, ended := atEnd(h, func() error {
+func (h *held) recordCompletion(u keys.Update) error {
+	err, ended := runCleanup(h, func() error {
 		for {
 			if err := h.record(u); !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
 				return err

@@ -85,7 +85,7 @@ func reportEmptied() {
 // are about to be lost, it terminates them and returns an error with the reason. In all other
 // cases, the error describes how the command exited, and is nil for exit status 0.
 func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
-	g, err := guard.Start(o.argv, h.environment(o), o.leave)
+	g, err := guard.Start(o.argv, h.environment(o), o.leaveRunning)
 	if err != nil {
 		return err
 	}
