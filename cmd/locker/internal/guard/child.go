@@ -28,7 +28,7 @@ type child struct {
 	result     error         // how the command exited; nil for exit status 0
 	stopSignal unix.Signal   // the signal that stopped the command; 0 once it is resumed
 	killedAt   time.Duration // when the descendants were first sent SIGKILL, or 0
-	warned     bool          // warn has printed its message
+	warned     bool          // warnIfStuck has printed its message
 
 	settings *unix.Termios // the terminal's original settings; nil if they need not be restored
 }
@@ -99,7 +99,7 @@ func (c *child) pass(s syscall.Signal) {
 	}
 }
 
-// signalAll sends a signal to all descendants.
+// signalAll sends a signal to all descendants, followed by SIGCONT as in pass.
 func (c *child) signalAll(s syscall.Signal) {
 	for _, pid := range proc.Family(c.group, nil) {
 		unix.Kill(pid, s)

@@ -6,6 +6,10 @@
 // orders: lines of text that carry the current deadline and optionally request a signal. [Main] is
 // the guard's entry point.
 //
-// On Linux, both processes adopt orphaned descendants, so if one of them dies, the other can still
-// find every process.
+// The processes that a command leaves behind are either background jobs, which still work for the
+// command and get time to finish, or daemons, which don't. Both are eventually sent SIGTERM and
+// then SIGKILL, unless the user asked to leave them running.
+//
+// On Linux, both `locker run` and the guard adopt orphaned descendants, so if one of them dies, the
+// other can still find every process.
 package guard

@@ -65,6 +65,7 @@ func firstLine(path string) []byte {
 		return nil
 	}
 	defer file.Close()
+
 	head, _ := io.ReadAll(io.LimitReader(file, 256))
 	line, _, _ := bytes.Cut(head, []byte("\n"))
 	return line
@@ -77,6 +78,7 @@ func execute(argv []string, start func(path string, argv []string) error) error 
 	if err != nil {
 		return NotRun(err)
 	}
+
 	err = start(path, argv)
 	if errors.Is(err, syscall.ENOEXEC) && isText(path) {
 		err = start("/bin/sh", append([]string{"/bin/sh", path}, argv[1:]...))

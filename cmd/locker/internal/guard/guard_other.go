@@ -10,4 +10,5 @@ func Main([]string) error { return ErrUnsupported }
 
 func Gate([]string) error { return ErrUnsupported }
 
+// ErrUnsupported is returned on systems where the guard cannot run.
 var ErrUnsupported = errors.New("run is not supported on this platform: it requires Unix process groups")

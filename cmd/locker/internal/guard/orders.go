@@ -15,14 +15,14 @@ import (
 
 // An order is a one-line message from `locker run` to the guard.
 type order struct {
-	deadline  time.Duration  // when to kill the command, by proc.Clock
+	deadline  time.Duration  // when to kill the command, by proc.Clock; 0 means now
 	signal    syscall.Signal // signal to forward to the command's process group, or 0
 	terminate int            // 1 to send SIGTERM to all descendants
 }
 
 // An inbox receives the guard's orders.
 type inbox struct {
-	fd           int // the socket
+	fd           int // the socket, or -1 once it has been read to its end
 	lines        *bufio.Reader
 	childChanged *os.File // a pipe that becomes readable when a child exits or stops
 }
@@ -56,6 +56,7 @@ func (i *inbox) ready(wait time.Duration) bool {
 	return files[0].Revents != 0
 }
 
+// next blocks until it has read an order. It fails if `locker run` has exited.
 func (i *inbox) next() (o order, err error) {
 	_, err = fmt.Fscanln(i.lines, (*int64)(&o.deadline), (*int)(&o.signal), &o.terminate)
 	return o, err

@@ -133,7 +133,8 @@ func (g *Process) Stop() {
 		g.cmd.Process.Kill()
 		<-g.Exited
 	}
-	if g.cmd.ProcessState.ExitCode() < 0 {
+
+	if g.cmd.ProcessState.ExitCode() < 0 { // a signal killed the guard, so it could not clean up
 		g.killAll()
 	}
 	g.socket.Close()

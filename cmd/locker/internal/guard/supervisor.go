@@ -43,7 +43,7 @@ type supervisor struct {
 
 	// The shutdown stages of the processes that the command leaves behind:
 	exitedAt  time.Duration // when the command exited; 0 while it runs
-	idleSince time.Duration // when they stopped working for the command or the wait was cut short, or 0
+	idleSince time.Duration // when they stopped working for it or the wait was cut short, or 0
 	signaled  bool          // they were sent SIGTERM and listed in a message
 	cutShort  bool          // some of them were still working for the command at that point
 }

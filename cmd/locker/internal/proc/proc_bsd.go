@@ -12,12 +12,14 @@ import (
 
 const guardClock = unix.CLOCK_MONOTONIC
 
+// Self returns a path to this program's executable.
 func Self() (string, error) { return os.Executable() }
 
 // SetParentDeathSignal does nothing on these systems. The guard detects by itself that `locker run`
 // has exited.
 func SetParentDeathSignal(*syscall.SysProcAttr, syscall.Signal) {}
 
+// AdoptOrphans does nothing on these systems.
 func AdoptOrphans() error { return nil }
 
 // AtWork reports whether any process still works for a command that has exited, meaning that it is

@@ -15,6 +15,7 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 )
 
+// guardClock keeps running while the machine is suspended, unlike CLOCK_MONOTONIC.
 const guardClock = unix.CLOCK_BOOTTIME
 
 // Self returns a path to this program's executable. The path works even if the file has been
@@ -74,8 +75,9 @@ func AtWork(group int) bool {
 	if len(Group(group)) > 0 {
 		return true
 	}
-	session, _ := unix.Getsid(0)
-	// Some programs, such as timeout(1), create their own process group.
+
+	// The command's process group is gone, but some programs, such as timeout(1), create their own.
+	session, _ := unix.Getsid(0) // the command inherited this process's session
 	return slices.ContainsFunc(Family(group, nil), func(pid int) bool {
 		s, err := unix.Getsid(pid)
 		return err == nil && s == session
@@ -128,7 +130,7 @@ func readerOf(pipe string) (process string) {
 	inputs, _ := filepath.Glob("/proc/[0-9]*/fd/0")
 	for _, input := range inputs {
 		if file, _ := os.Readlink(input); file == pipe {
-			return strings.Split(input, "/")[2]
+			return strings.Split(input, "/")[2] // the PID in /proc/PID/fd/0
 		}
 	}
 	return ""
@@ -150,7 +152,8 @@ func AncestorsEnv(name string) (entries []string) {
 }
 
 // pidsOf returns a process's PID and its parent's, in the PID namespace of /proc. all lists the
-// process's PID in that namespace and in each nested one.
+// process's PID in that namespace and in each nested one. process is a PID or "self", and the
+// results are zero if it is not in /proc.
 func pidsOf(process string) (pid int, all []int, parent int) {
 	status, _ := os.ReadFile("/proc/" + process + "/status")
 	for line := range strings.Lines(string(status)) {
@@ -165,6 +168,7 @@ func pidsOf(process string) (pid int, all []int, parent int) {
 			}
 		}
 	}
+
 	if len(all) > 0 {
 		pid = all[0]
 	}

@@ -2,4 +2,6 @@
 
 package proc
 
+// AncestorsEnv returns nil, because other processes' environments aren't available on these
+// systems.
 func AncestorsEnv(string) []string { return nil }

@@ -12,6 +12,7 @@ import (
 // Group returns the negated process group ID, as kill(2) expects it, or nil if the group doesn't
 // exist.
 func Group(group int) []int {
+	// To kill(2), 0 and -1 mean this group and all processes. Signal 0 only tests for existence.
 	if group <= 1 || unix.Kill(-group, 0) != nil {
 		return nil
 	}

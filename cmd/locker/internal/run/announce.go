@@ -18,6 +18,7 @@ import (
 
 const (
 	announceInterval = time.Second // between reads of the queue
+
 	// repeatInterval is the longest time between two lines, because CI services kill a job that
 	// prints nothing for ten minutes.
 	repeatInterval = 5 * time.Minute

@@ -62,6 +62,7 @@ func Detach(settings *connect.Settings, o DetachOptions, name string) error {
 	if err := o.complete(name, proc.Name(os.Getpid())); err != nil {
 		return err
 	}
+
 	return stopScriptOnInterrupt(func() error {
 		signals := catchSignals()
 		held, err := acquire(settings, o.run, signals)
@@ -93,7 +94,8 @@ func (h *held) detach(name string, ttl time.Duration, w io.Writer) error {
 	return err
 }
 
-// undoTimeout is how long acquire waits out an outage so as not to leave its lock behind.
+// undoTimeout is how long acquire waits out an outage so as not to leave its lock behind. To
+// cover a failover, it must exceed two of etcd's election timeouts.
 const undoTimeout = 15 * time.Second
 
 // undoDetach releases a lock whose token no one will receive, and reports whether etcd responded.
@@ -118,11 +120,13 @@ func writeToken(ctx context.Context, w io.Writer, token int64) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
 	written := make(chan error, 1)
 	go func() {
 		_, err := fmt.Fprintln(w, token)
 		written <- err
 	}()
+
 	select {
 	case err := <-written:
 		if err != nil {

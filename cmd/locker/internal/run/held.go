@@ -21,14 +21,16 @@ import (
 // held is the set of locks that one `locker run` holds.
 type held struct {
 	*connect.Conn
-	reports        []locker.Report // in acquisition order
-	tokens         []int64         // in command-line order
-	lost           context.Context // canceled when any of the locks is no longer held
-	cancels        []context.CancelFunc
-	job            job.Job          // read while holding the lock, if the run has a tick
+	reports []locker.Report      // in acquisition order
+	tokens  []int64              // in command-line order
+	lost    context.Context      // canceled when any of the locks is no longer held
+	cancels []context.CancelFunc // cancel the contexts that lost derives from, one per lock
+	job     job.Job              // read while holding the lock, if the run has a tick
+
+	// These fields control the cleanup; see runCleanup.
 	signals        <-chan os.Signal // signals that this program receives after the wait
 	hurry          bool             // a signal killed the command or asked this program to exit
-	cleanupExpired chan struct{}    // closed cleanupTimeout after atEnd first sees hurry
+	cleanupExpired chan struct{}    // closed cleanupTimeout after runCleanup first sees hurry
 	failed         bool             // the run has failed with an error that will be printed
 }
 
@@ -37,6 +39,7 @@ type held struct {
 // would deadlock.
 const heldVariable = "LOCKER_HELD"
 
+// heldEntry formats one entry of [heldVariable].
 func heldEntry(token int64, key string) string {
 	return fmt.Sprintf("%d:%s", token, url.QueryEscape(key))
 }
@@ -65,9 +68,9 @@ func (h *held) remaining() time.Duration {
 	return least
 }
 
-// cleanupTimeout bounds the total time that [runCleanup] waits after a signal. Together with the time
-// allowed for processes that the command leaves behind, it lets `locker run` exit within 5 s, well
-// before `docker stop` kills it at 10 s.
+// cleanupTimeout bounds the total time that [runCleanup] waits after a signal. Together with the
+// time allowed for processes that the command leaves behind, it lets `locker run` exit within 5 s,
+// well before `docker stop` kills it at 10 s.
 const cleanupTimeout = 3 * time.Second
 
 // runCleanup calls f, one of the cleanup steps of a run, and reports whether f returned. After a signal,

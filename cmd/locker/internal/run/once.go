@@ -75,7 +75,8 @@ func (h *held) recordFailure(o Options, err error) error {
 // status by itself, but that error has no message.
 func isLockLoss(err error) bool { return exit.StatusOf(err) == exit.Lost && exit.HasMessage(err) }
 
-// isComplete reports whether a job has completed this run's tick or a later one.
+// isComplete reports whether a job has completed this run's tick or a later one. Numeric ticks and
+// times are not comparable, so neither completes the other.
 func (o *Options) isComplete(j job.Job) bool {
 	return job.IsNumber(o.tick) == job.IsNumber(j.Tick) && !o.tick.After(j.Tick)
 }

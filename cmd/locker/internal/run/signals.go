@@ -15,7 +15,8 @@ import (
 func catchSignals() chan os.Signal {
 	// Catch SIGPIPE, so that writing to a closed pipe doesn't kill this program.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-	signals := make(chan os.Signal, 16)
+
+	signals := make(chan os.Signal, 16) // room for a burst, since a full channel drops signals
 	// SIGABRT is what systemd's watchdog sends.
 	exit.Notify(signals, syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT)
 	return signals

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// CannotBeSuspended is the line that `locker run` or its guard prints in response to Ctrl-Z.
 const CannotBeSuspended = "locker: a command that holds a lock can't be suspended"
 
 // Controlling returns the file descriptor of the controlling terminal, or -1 if there is none.
@@ -27,6 +28,7 @@ func ForegroundOf(fd int) int {
 	if err != nil {
 		return -1
 	}
+
 	// The kernel wrote a 32-bit pid_t to the first bytes of the int, which are its high ones on a
 	// big-endian 64-bit system.
 	return int(*(*int32)(unsafe.Pointer(&group)))
@@ -61,6 +63,7 @@ func SetForeground(group int) { unix.IoctlSetPointerInt(Controlling(), unix.TIOC
 
 // ReaderGone reports whether file is a pipe or terminal whose other end has been closed.
 func ReaderGone(file *os.File) bool {
+	// Poll reports errors and hangups even if no events are requested.
 	files := []unix.PollFd{{Fd: int32(file.Fd())}}
 	n, _ := unix.Poll(files, 0)
 	return n > 0 && files[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
@@ -72,6 +75,7 @@ func ReaderGone(file *os.File) bool {
 // process group, which includes the shell.
 func ExitByInterrupt(received bool) {
 	signal.Reset(unix.SIGINT)
+
 	target := 0 // the whole process group
 	if received {
 		target = os.Getpid()

@@ -6,4 +6,5 @@ import (
 	"os"
 )
 
+// ReaderGone always reports false on these systems.
 func ReaderGone(*os.File) bool { return false }
