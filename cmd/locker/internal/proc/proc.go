@@ -31,55 +31,85 @@ const (
 )
 
 // foreignPIDNamespace returns the number of this process's PID namespace if the process is in a
-// container that uses the host's hostname, and "" otherwise. A container gets that hostname by
-// sharing the host's UTS namespace or, under Docker, by using host networking.
+// container that uses the host's hostname, and "" otherwise.
 func foreignPIDNamespace() string {
-	pids, err := os.Readlink("/proc/self/ns/pid")
-	if err != nil || pids == hostPIDNamespace {
+	pidNamespace, err := os.Readlink("/proc/self/ns/pid")
+	if err != nil || pidNamespace == hostPIDNamespace {
 		return ""
 	}
-	name, _ := os.Readlink("/proc/self/ns/uts")
-	// This setting exists only in the host's network namespace.
+
+	// A container gets the host's hostname by sharing its UTS namespace or, under Docker, by using
+	// host networking. The netdev_budget setting exists only in the host's network namespace.
+	utsNamespace, _ := os.Readlink("/proc/self/ns/uts")
 	_, err = os.Stat("/proc/sys/net/core/netdev_budget")
-	if name != hostUTSNamespace && err != nil {
+	hostNetworking := err == nil
+	if utsNamespace != hostUTSNamespace && !hostNetworking {
 		return ""
 	}
-	return strings.Trim(pids, "pid:[]")
+	return strings.Trim(pidNamespace, "pid:[]")
 }
 
 // CallerOf takes the [Name] of a process and returns the Name of the `locker run` that started it,
 // directly or indirectly. It returns "" if there is none, or if the process is on another host.
 func CallerOf(name string) string {
-	pid, err := strconv.Atoi(name[strings.LastIndex(name, ":")+1:])
+	colon := strings.LastIndex(name, ":")
+	pid, err := strconv.Atoi(name[colon+1:])
 	if err != nil || Name(pid) != name {
-		return ""
+		return "" // not the name of a local process
 	}
-	guarded := false
-	for pid := range ancestors(pid) {
-		if guarded {
-			return Name(pid)
+
+	// The guard starts the command, and the guard's parent is the `locker run`.
+	childIsGuard := false
+	for ancestor := range ancestors(pid) {
+		if childIsGuard {
+			return Name(ancestor)
 		}
-		arguments, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
-		// The guard starts the command, and the guard's parent is the `locker run`.
-		guarded = strings.Contains(string(arguments), "\x00"+GuardArg+"\x00")
+		arguments, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", ancestor)) // NUL-terminated
+		childIsGuard = strings.Contains(string(arguments), "\x00"+GuardArg+"\x00")
 	}
 	return ""
 }
 
-// ancestors yields the PID and name of each ancestor of a process. It yields nothing without /proc.
+// ancestors yields the PID and name of each ancestor of a process, starting with its parent. It
+// yields nothing without /proc.
 func ancestors(pid int) iter.Seq2[int, string] {
 	return func(yield func(int, string) bool) {
-		for first := true; pid > 0; first = false {
-			stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-			_, text, _ := strings.Cut(string(stat), "(")
-			end := strings.LastIndex(text, ") ")
-			if end < 0 || !first && !yield(pid, text[:end]) {
+		isAncestor := false // the walk starts at the process itself
+		for pid > 0 {
+			stat, ok := readStat(pid)
+			if !ok {
 				return
 			}
-			pid = 0
-			fmt.Sscan(text[end+2:], new(string), &pid)
+			if isAncestor && !yield(pid, stat.name) {
+				return
+			}
+			pid = stat.parent
+			isAncestor = true
 		}
 	}
+}
+
+// A processStat holds the first fields of /proc/PID/stat.
+type processStat struct {
+	name   string
+	state  string // one letter
+	parent int
+}
+
+// readStat reads /proc/PID/stat. ok is false if the process is gone or there is no /proc.
+func readStat(pid int) (stat processStat, ok bool) {
+	data, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+
+	// The format is "PID (NAME) STATE PARENT ...", and NAME may contain spaces and parentheses.
+	_, text, _ := strings.Cut(string(data), "(")
+	nameEnd := strings.LastIndex(text, ") ")
+	if nameEnd < 0 {
+		return processStat{}, false
+	}
+
+	stat.name = text[:nameEnd]
+	fmt.Sscan(text[nameEnd+len(") "):], &stat.state, &stat.parent)
+	return stat, true
 }
 
 // These hidden subcommands are only for `locker run` to invoke.
@@ -90,16 +120,18 @@ const (
 
 // IsWatched reports whether watch(1) reads this program's output, possibly through a shell or sudo.
 func IsWatched() bool {
-	pipe, err := os.Readlink("/proc/self/fd/1")
+	stdout, err := os.Readlink("/proc/self/fd/1")
 	if err != nil {
 		return false
 	}
+
 	for pid, name := range ancestors(os.Getpid()) {
 		if name == "watch" {
+			// The output may be redirected, so check that watch has the same pipe open.
 			files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
 			return slices.ContainsFunc(files, func(file string) bool {
-				other, _ := os.Readlink(file)
-				return other == pipe
+				target, _ := os.Readlink(file)
+				return target == stdout
 			})
 		}
 	}

@@ -42,7 +42,10 @@ func AncestorsEnv(string) []string { return nil }
 func Emptied() string {
 	info, err := os.Stdout.Stat()
 	flags, _ := unix.FcntlInt(1, unix.F_GETFL, 0)
-	if err == nil && info.Mode().IsRegular() && info.Size() == 0 && flags&unix.O_APPEND == 0 {
+
+	isEmptyFile := err == nil && info.Mode().IsRegular() && info.Size() == 0
+	appending := flags&unix.O_APPEND != 0
+	if isEmptyFile && !appending {
 		return "the file"
 	}
 	return ""

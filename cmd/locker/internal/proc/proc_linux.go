@@ -40,30 +40,36 @@ func AdoptOrphans() error { return unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0,
 // for the processes in spared and their descendants. Without /proc, it returns the command's
 // process group, as [Group] does.
 func Family(group int, spared []int) (pids []int) {
-	root, level, _ := pidsOf("self")
-	if root == 0 {
+	self, ownPIDs, _ := pidsOf("self")
+	if self == 0 {
 		return Group(group)
 	}
-	entries, _ := os.ReadDir("/proc")
+
+	// /proc may belong to an outer PID namespace, whose PIDs this process can't signal. The tree
+	// uses the PIDs of /proc, and localPID translates them to this process's namespace.
+	depth := len(ownPIDs) - 1
 	children := map[int][]int{}
-	local := map[int]int{} // maps a PID in /proc to the PID in this process's namespace
+	localPID := map[int]int{}
+	entries, _ := os.ReadDir("/proc")
 	for _, entry := range entries {
 		if _, err := strconv.Atoi(entry.Name()); err != nil {
-			continue
+			continue // not a process
 		}
-		pid, all, parent := pidsOf(entry.Name())
-		if len(all) >= len(level) {
-			children[parent] = append(children[parent], pid)
-			local[pid] = all[len(level)-1]
+		pid, byNamespace, parent := pidsOf(entry.Name())
+		if len(byNamespace) <= depth {
+			continue // it has exited, or runs in an outer namespace
 		}
+		children[parent] = append(children[parent], pid)
+		localPID[pid] = byNamespace[depth]
 	}
-	next := children[root]
-	for len(next) > 0 {
-		pid := next[0]
-		next = next[1:]
-		if !slices.Contains(spared, local[pid]) {
-			pids = append(pids, local[pid])
-			next = append(next, children[pid]...)
+
+	queue := children[self]
+	for len(queue) > 0 {
+		pid := queue[0]
+		queue = queue[1:]
+		if !slices.Contains(spared, localPID[pid]) {
+			pids = append(pids, localPID[pid])
+			queue = append(queue, children[pid]...)
 		}
 	}
 	return pids
@@ -87,42 +93,52 @@ func AtWork(group int) bool {
 // nameOf returns a process's PID and name, or "" if it has exited. It omits the arguments, which
 // may contain a password.
 func nameOf(pid int) string {
-	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-	_, text, _ := strings.Cut(string(stat), "(")
-	end := strings.LastIndex(text, ") ")
-	if end < 0 || text[end+2] == 'Z' { // a zombie
+	const zombie = "Z"
+	stat, ok := readStat(pid)
+	if !ok || stat.state == zombie {
 		return ""
 	}
-	return fmt.Sprintf("%d (%s)", pid, show.Text(text[:end]))
+	return fmt.Sprintf("%d (%s)", pid, show.Text(stat.name))
 }
 
 // Emptied returns the path of the output file that the shell truncated for this command, or "" if
-// there is none. It follows pipelines, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`. Output
-// that is opened for appending doesn't count, nor does output inherited from a calling script,
-// which may write more to it.
+// there is none. It follows pipelines, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`.
 func Emptied() string {
+	const maxPipeline = 10 // commands; the exact value isn't critical
+
 	process := "self"
-	for range 10 { // follow a pipeline of up to 10 commands
+	for range maxPipeline {
 		output, _ := os.Readlink("/proc/" + process + "/fd/1")
 		_, _, parent := pidsOf(process)
-		if outer, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/1", parent)); outer == output {
+		parentOutput, _ := os.Readlink(fmt.Sprintf("/proc/%d/fd/1", parent))
+
+		switch {
+		case output == parentOutput:
+			return "" // inherited from a calling script, which may write more to it
+		case strings.HasPrefix(output, "pipe:"):
+			process = readerOf(output)
+		case isOutputTruncated(process):
+			return show.Text(output)
+		default:
 			return ""
 		}
-		if strings.HasPrefix(output, "pipe:") {
-			process = readerOf(output)
-			continue
-		}
-		info, err := os.Stat("/proc/" + process + "/fd/1")
-		text, _ := os.ReadFile("/proc/" + process + "/fdinfo/1")
-		_, octal, _ := strings.Cut(string(text), "flags:")
-		var flags int
-		fmt.Sscanf(octal, "%o", &flags)
-		if err == nil && info.Mode().IsRegular() && info.Size() == 0 && flags&unix.O_APPEND == 0 {
-			return show.Text(output)
-		}
-		break
 	}
 	return ""
+}
+
+// isOutputTruncated reports whether a process's standard output is an empty file that the shell has
+// presumably truncated. A file that is opened for appending doesn't count.
+func isOutputTruncated(process string) bool {
+	info, err := os.Stat("/proc/" + process + "/fd/1")
+	isEmptyFile := err == nil && info.Mode().IsRegular() && info.Size() == 0
+
+	fdinfo, _ := os.ReadFile("/proc/" + process + "/fdinfo/1")
+	_, octal, _ := strings.Cut(string(fdinfo), "flags:")
+	var flags int
+	fmt.Sscanf(octal, "%o", &flags)
+	appending := flags&unix.O_APPEND != 0
+
+	return isEmptyFile && !appending
 }
 
 // readerOf returns the PID of a process whose standard input is the given pipe, or "".
@@ -139,14 +155,17 @@ func readerOf(pipe string) (process string) {
 // AncestorsEnv returns the space-separated words of an environment variable in all of this
 // process's ancestors. The process's own environment may lack the variable, as under env -i.
 func AncestorsEnv(name string) (entries []string) {
-	for pid := os.Getppid(); pid > 0; {
+	pid := os.Getppid()
+	for pid > 0 {
 		environment, _ := os.ReadFile(fmt.Sprintf("/proc/%d/environ", pid))
 		for variable := range strings.SplitSeq(string(environment), "\x00") {
 			if list, ok := strings.CutPrefix(variable, name+"="); ok {
 				entries = append(entries, strings.Fields(list)...)
 			}
 		}
-		_, _, pid = pidsOf(strconv.Itoa(pid))
+
+		_, _, parent := pidsOf(strconv.Itoa(pid))
+		pid = parent
 	}
 	return entries
 }

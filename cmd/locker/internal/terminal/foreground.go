@@ -48,14 +48,23 @@ func SettingsUnder(group int) *unix.Termios {
 // group that no longer exists, and gives it to another group (to). In that case it also restores
 // settings, unless they are nil.
 func TakeBack(from, to int, settings *unix.Termios) {
-	front := ForegroundOf(Controlling())
-	if front != from && (front <= 1 || unix.Kill(-front, 0) != unix.ESRCH) {
-		return
+	foreground := ForegroundOf(Controlling())
+	if foreground != from && !isGone(foreground) {
+		return // someone else has the terminal, or there is none
 	}
+
 	SetForeground(to)
 	if settings != nil {
 		unix.IoctlSetTermios(Controlling(), setSettings, settings)
 	}
+}
+
+// isGone reports whether a group that [ForegroundOf] returned is known to have no processes left.
+func isGone(group int) bool {
+	if group <= 1 {
+		return false // -1 and 0 name no group, and kill(2) cannot address group 1
+	}
+	return unix.Kill(-group, 0) == unix.ESRCH
 }
 
 // SetForeground makes group the foreground process group of the controlling terminal.

@@ -3,7 +3,6 @@
 package terminal
 
 import (
-	"cmp"
 	"os"
 	"sync"
 
@@ -31,19 +30,29 @@ const (
 
 // OpenScreen puts the terminal in full-screen mode. Ctrl-C and Ctrl-Z still send signals.
 func OpenScreen() (*Screen, error) {
-	_, err := unix.IoctlGetTermios(int(os.Stdout.Fd()), getSettings)
-	settings, errIn := unix.IoctlGetTermios(Controlling(), getSettings)
-	if cmp.Or(err, errIn) != nil || os.Getenv("TERM") == "dumb" {
+	// Output goes to standard output, and keys come from the controlling terminal.
+	_, outputErr := unix.IoctlGetTermios(int(os.Stdout.Fd()), getSettings)
+	settings, inputErr := unix.IoctlGetTermios(Controlling(), getSettings)
+	if outputErr != nil || inputErr != nil || os.Getenv("TERM") == "dumb" {
 		return nil, exit.Usagef("locker top requires a terminal; use locker list instead")
 	}
-	s := &Screen{Typed: make(chan string), settings: *settings, end: make(chan struct{})}
+	s := &Screen{
+		Typed:    make(chan string),
+		settings: *settings, // a copy for Close to restore
+		end:      make(chan struct{}),
+	}
+
+	// Deliver keys without waiting for Enter, and don't echo them.
 	settings.Lflag &^= unix.ICANON | unix.ECHO
 	// Disable flow control, or Ctrl-S would block this program's output and q could not quit it.
 	settings.Iflag &^= unix.IXON
-	settings.Cc[unix.VMIN], settings.Cc[unix.VTIME] = 0, 1 // reads time out after 100 ms
+	// Let reads time out after 100 ms, so that the read goroutine notices Close.
+	settings.Cc[unix.VMIN] = 0
+	settings.Cc[unix.VTIME] = 1
 	if err := unix.IoctlSetTermios(Controlling(), setSettings, settings); err != nil {
 		return nil, err
 	}
+
 	s.Write(enterScreen)
 	s.reading.Go(s.read)
 	return s, nil
@@ -72,17 +81,21 @@ func (s *Screen) Size() (width, height int) {
 	return int(size.Col), int(size.Row)
 }
 
+// read sends keyboard input to s.Typed until the screen is closed.
 func (s *Screen) read() {
-	for text := make([]byte, 100); !syncutil.Closed(s.end); {
-		n, err := unix.Read(Controlling(), text)
-		switch {
-		case err != nil && err != unix.EINTR: // the terminal hung up, and SIGHUP will follow
-			return
-		case n > 0:
-			select {
-			case s.Typed <- string(text[:n]):
-			case <-s.end:
-			}
+	buf := make([]byte, 100)
+	for !syncutil.Closed(s.end) {
+		n, err := unix.Read(Controlling(), buf)
+		if err != nil && err != unix.EINTR {
+			return // the terminal hung up, and SIGHUP will follow
+		}
+		if n <= 0 {
+			continue // the read timed out or was interrupted
+		}
+
+		select {
+		case s.Typed <- string(buf[:n]):
+		case <-s.end:
 		}
 	}
 }

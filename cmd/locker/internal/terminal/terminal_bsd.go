@@ -5,4 +5,7 @@ package terminal
 import "golang.org/x/sys/unix"
 
 // The ioctl requests that get and set terminal attributes.
-const getSettings, setSettings = unix.TIOCGETA, unix.TIOCSETA
+const (
+	getSettings = unix.TIOCGETA
+	setSettings = unix.TIOCSETA
+)

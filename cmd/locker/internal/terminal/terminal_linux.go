@@ -3,4 +3,7 @@ package terminal
 import "golang.org/x/sys/unix"
 
 // The ioctl requests that get and set terminal attributes.
-const getSettings, setSettings = unix.TCGETS, unix.TCSETS
+const (
+	getSettings = unix.TCGETS
+	setSettings = unix.TCSETS
+)
