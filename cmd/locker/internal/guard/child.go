@@ -35,28 +35,35 @@ type child struct {
 
 // startChild starts the command.
 func startChild(argv []string) (*child, error) {
-	run := strconv.Itoa(os.Getppid())
-	group, _ := unix.Getpgid(os.Getppid())
+	runPID := strconv.Itoa(os.Getppid())
+	runGroup, _ := unix.Getpgid(os.Getppid())
+
 	// Put the command in the foreground only if both its input and output are the terminal, because
 	// a pager that reads its output needs the terminal. The command still gets the terminal if it
 	// tries to read from it; see resume.
-	front := terminal.ForegroundOf(0) == group && terminal.ForegroundOf(1) == group
-	attr := &syscall.SysProcAttr{Setpgid: true, Foreground: front}
-	proc.SetParentDeathSignal(attr, unix.SIGKILL)
-	c := &child{runGroup: group, running: true, settings: terminal.SettingsUnder(group)}
-	// Avoid os/exec, whose Wait doesn't report stopped processes as reap does.
-	start := func(path string, argv []string) (err error) {
-		c.group, err = syscall.ForkExec(path, argv, &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: attr})
-		return err
-	}
-	if slices.ContainsFunc(pidVariables, func(name string) bool { return os.Getenv(name) == run }) {
+	foreground := terminal.ForegroundOf(unix.Stdin) == runGroup &&
+		terminal.ForegroundOf(unix.Stdout) == runGroup
+	sysAttr := &syscall.SysProcAttr{Setpgid: true, Foreground: foreground}
+	proc.SetParentDeathSignal(sysAttr, unix.SIGKILL) // the command must not outlive its guard
+	c := &child{runGroup: runGroup, running: true, settings: terminal.SettingsUnder(runGroup)}
+
+	// If `locker run` is a systemd service, Gate has to replace its PID with the command's.
+	isService := slices.ContainsFunc(pidVariables, func(name string) bool { return os.Getenv(name) == runPID })
+	if isService {
 		program, err := proc.Self()
 		if err != nil {
 			return nil, err
 		}
-		argv = append([]string{program, proc.GateArg, run}, argv...)
+		argv = append([]string{program, proc.GateArg, runPID}, argv...)
 	}
-	err := execute(argv, start)
+
+	// Avoid os/exec, whose Wait doesn't report stopped processes as reap does.
+	err := execute(argv, func(path string, argv []string) (err error) {
+		attr := &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}, Sys: sysAttr}
+		c.group, err = syscall.ForkExec(path, argv, attr)
+		return err
+	})
+
 	// SIGTTOU would stop the guard, a background process, when it writes to the terminal or changes
 	// the foreground group.
 	signal.Ignore(unix.SIGTTOU)
@@ -66,27 +73,37 @@ func startChild(argv []string) (*child, error) {
 // reap collects the status of every child that has exited or stopped, and reports whether no
 // children remain and the command's process group is gone. On Linux, no other descendants remain
 // then either, because the guard adopts orphans.
-func (c *child) reap() (none bool) {
+func (c *child) reap() (allGone bool) {
 	for {
-		var w unix.WaitStatus
-		pid, err := unix.Wait4(-1, &w, unix.WUNTRACED|unix.WNOHANG, nil)
+		var status unix.WaitStatus
+		pid, err := unix.Wait4(-1, &status, unix.WUNTRACED|unix.WNOHANG, nil)
 		switch {
 		case err == unix.EINTR:
-		case err != nil:
+			continue
+		case err != nil: // there are no children
 			return len(proc.Group(c.group)) == 0
-		case pid == 0:
+		case pid == 0: // there are children, but none has a new status
 			c.resume()
 			return false
-		case pid != c.group:
-		case w.Stopped():
-			c.stopSignal = w.StopSignal()
-		case w.Signaled():
-			c.running, c.result = false, exit.BySignal(w.Signal())
-		case w.ExitStatus() != 0:
-			c.running, c.result = false, exit.Failure{Status: w.ExitStatus()}
-		default:
-			c.running = false
+		case pid == c.group: // any other child is an adopted orphan, whose status doesn't matter
+			c.recordStatus(status)
 		}
+	}
+}
+
+// recordStatus records that the command has stopped or exited.
+func (c *child) recordStatus(status unix.WaitStatus) {
+	if status.Stopped() {
+		c.stopSignal = status.StopSignal()
+		return
+	}
+
+	c.running = false
+	switch {
+	case status.Signaled():
+		c.result = exit.BySignal(status.Signal())
+	case status.ExitStatus() != 0:
+		c.result = exit.Failure{Status: status.ExitStatus()}
 	}
 }
 
@@ -110,12 +127,13 @@ func (c *child) signalAll(s syscall.Signal) {
 // terminateLeftBehind sends SIGTERM to the processes that the command left running, and prints
 // their names with advice. They may be background jobs that the script should have waited for, or
 // daemons that were meant to keep running.
-func (c *child) terminateLeftBehind(jobs bool) {
+func (c *child) terminateLeftBehind(jobsTimedOut bool) {
 	advice := "use -leave-running to keep them"
-	if jobs {
+	if jobsTimedOut {
 		advice = "end the script with `wait` to let them finish, or " + advice
 	}
-	names := proc.NamesOf(proc.Family(c.group, nil))
+
+	names := proc.NamesOf(proc.Family(c.group, nil)) // while they are still alive
 	c.signalAll(unix.SIGTERM)
 	if names != "" {
 		show.Notice("terminated processes that the command left running: %s; %s", names, advice)
@@ -123,23 +141,29 @@ func (c *child) terminateLeftBehind(jobs bool) {
 }
 
 // leaveTerminal gives the terminal back to `locker run`, even if processes that the command left
-// behind are still in the foreground group. If the command was killed, it also restores the
-// terminal settings, which a shell or an editor had no chance to do.
+// behind are still in the foreground group.
 func (c *child) leaveTerminal() {
-	if !errors.As(c.result, new(exit.BySignal)) {
+	// Restore the settings only if the command was killed, because a shell or an editor then had no
+	// chance to do so.
+	killed := errors.As(c.result, new(exit.BySignal))
+	if !killed {
 		c.settings = nil
 	}
 	terminal.TakeBack(c.group, c.runGroup, c.settings)
 }
 
-// warnIfStuck prints a warning, once, if processes are still alive a second after SIGKILL.
+// warnIfStuck prints a warning, once, if processes are still alive a second after the first
+// SIGKILL. It is called after each SIGKILL.
 func (c *child) warnIfStuck(now time.Duration) {
-	switch {
-	case c.killedAt == 0:
+	if c.killedAt == 0 {
 		c.killedAt = now
-	case now > c.killedAt+time.Second && !c.warned:
+		return
+	}
+
+	if now > c.killedAt+time.Second && !c.warned {
 		c.warned = true
-		show.Notice("waiting for processes that are stuck in the kernel and survived SIGKILL: %s", proc.NamesOf(proc.Family(c.group, nil)))
+		names := proc.NamesOf(proc.Family(c.group, nil))
+		show.Notice("waiting for processes that are stuck in the kernel and survived SIGKILL: %s", names)
 	}
 }
 
@@ -147,17 +171,22 @@ func (c *child) warnIfStuck(now time.Duration) {
 // while holding the locks.
 func (c *child) resume() {
 	switch c.stopSignal {
-	case unix.SIGTSTP:
+	case unix.SIGTSTP: // Ctrl-Z
 		// Don't block, because terminal output may be stopped too.
 		go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended)
+
 	case unix.SIGTTIN, unix.SIGTTOU:
-		if c.settings = terminal.SettingsUnder(c.runGroup); c.settings == nil {
+		// The command needs the terminal, which it may only take over from `locker run`.
+		c.settings = terminal.SettingsUnder(c.runGroup)
+		if c.settings == nil {
 			return // retry on the next call, when `locker run` may be in the foreground
 		}
 		terminal.SetForeground(c.group)
+
 	default:
-		return
+		return // the command isn't stopped, or someone sent it SIGSTOP
 	}
+
 	c.stopSignal = 0
 	unix.Kill(-c.group, unix.SIGCONT)
 }

@@ -20,23 +20,40 @@ import (
 // Executable returns the path of a command's executable. If it can tell in advance that the command
 // won't start, it returns an error that explains why.
 func Executable(command string) (path string, err error) {
-	if path, err = lookPath(command); err != nil {
+	path, err = lookPath(command)
+	if err != nil {
 		if strings.ContainsAny(command, " |&;<>$*") {
 			err = fmt.Errorf("%w; to run a shell command line, use sh -c", err)
 		}
 		return "", err
 	}
-	line, isScript := bytes.CutPrefix(firstLine(path), []byte("#!"))
-	if fields := strings.FieldsFunc(string(line), func(r rune) bool { return r == ' ' || r == '\t' }); isScript && len(fields) > 0 {
-		interpreter := fields[0]
-		if _, err := lookPath(interpreter); err != nil {
-			if strings.HasSuffix(interpreter, "\r") {
-				err = fmt.Errorf("script has Windows (CRLF) line endings: %w", fs.ErrNotExist)
-			}
-			return "", fmt.Errorf("%s: bad interpreter: %s: %w", path, show.Text(interpreter), err)
+
+	interpreter := interpreterOf(firstLine(path))
+	if interpreter == "" {
+		return path, nil
+	}
+	if _, err := lookPath(interpreter); err != nil {
+		if strings.HasSuffix(interpreter, "\r") {
+			err = fmt.Errorf("script has Windows (CRLF) line endings: %w", fs.ErrNotExist)
 		}
+		return "", fmt.Errorf("%s: bad interpreter: %s: %w", path, show.Text(interpreter), err)
 	}
 	return path, nil
+}
+
+// interpreterOf returns the program that a #! line names, or "" for any other line.
+func interpreterOf(line []byte) string {
+	rest, isScript := bytes.CutPrefix(line, []byte("#!"))
+	if !isScript {
+		return ""
+	}
+
+	// Like the kernel, and unlike strings.Fields, treat a carriage return as part of the name.
+	fields := strings.FieldsFunc(string(rest), func(r rune) bool { return r == ' ' || r == '\t' })
+	if len(fields) == 0 {
+		return ""
+	}
+	return fields[0]
 }
 
 // lookPath finds a command the way execvp does, and therefore flock, env and nohup. Unlike
@@ -47,7 +64,9 @@ func lookPath(command string) (path string, err error) {
 		os.Setenv("PATH", "/bin:/usr/bin")
 		defer os.Unsetenv("PATH")
 	}
-	if path, err = exec.LookPath(command); errors.Is(err, exec.ErrDot) {
+
+	path, err = exec.LookPath(command)
+	if errors.Is(err, exec.ErrDot) {
 		err = nil
 	}
 	return path, err

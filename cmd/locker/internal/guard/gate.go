@@ -23,15 +23,21 @@ func Gate(args []string) error {
 	if len(args) < 2 {
 		return exit.Usagef("%s is for internal use by `locker run`", proc.GateArg)
 	}
-	if os.Getenv("LISTEN_PID") == args[0] {
+	runPID := args[0]
+	command := args[1:]
+
+	if os.Getenv("LISTEN_PID") == runPID {
 		// systemd 258 also identifies the process by its pidfd. Without this variable, a matching
 		// PID is enough.
 		os.Unsetenv("LISTEN_PIDFDID")
 	}
 	for _, name := range pidVariables {
-		if os.Getenv(name) == args[0] {
+		if os.Getenv(name) == runPID {
 			os.Setenv(name, strconv.Itoa(os.Getpid()))
 		}
 	}
-	return execute(args[1:], func(path string, argv []string) error { return syscall.Exec(path, argv, os.Environ()) })
+
+	return execute(command, func(path string, argv []string) error {
+		return syscall.Exec(path, argv, os.Environ())
+	})
 }

@@ -29,51 +29,77 @@ type Process struct {
 	settings *unix.Termios // terminal settings before the command started; nil in the background
 }
 
-// Start starts a guard, which starts the command once it receives a deadline in the future. The
-// command is sent over the socket instead of in the guard's arguments, so that `pkill -9 -f
-// COMMAND` spares the guard, which can then kill the remaining processes.
-func Start(argv, environment []string, leave bool) (*Process, error) {
+// Start starts a guard, which starts the command once it receives a deadline in the future. If
+// leaveRunning is set, the guard spares the processes that the command leaves behind.
+func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
 	g := &Process{Exited: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
-	if _, err := unix.Wait4(-1, nil, unix.WNOHANG, nil); err == nil {
-		g.spared = proc.Family(0, nil)
+
+	// Wait4 fails unless this process already has children, as after exec in a script. They don't
+	// belong to the command, so killAll must spare them.
+	_, err := unix.Wait4(-1, nil, unix.WNOHANG, nil)
+	if err == nil {
+		g.spared = proc.Family(0 /* group */, nil)
 	}
 	if err := proc.AdoptOrphans(); err != nil {
 		return nil, fmt.Errorf("start guard process: %w", err)
 	}
+
 	sockets, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM, 0)
 	if err != nil {
 		return nil, fmt.Errorf("start guard process: %w", err)
 	}
-	defer unix.Close(sockets[1]) // the guard inherits it
-	unix.CloseOnExec(sockets[0])
-	g.socket = os.NewFile(uintptr(sockets[0]), proc.GuardArg)
-	program, err := proc.Self()
-	if err == nil {
-		g.cmd = exec.Command(program, proc.GuardArg, strconv.Itoa(sockets[1]))
-		g.cmd.Args[0], g.cmd.Env = os.Args[0], environment
-		g.cmd.Stdin, g.cmd.Stdout, g.cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
-		// A separate process group shields the guard from signals sent to this process's group.
-		g.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-		// Wake the guard if it is stopped when this process dies.
-		proc.SetParentDeathSignal(g.cmd.SysProcAttr, unix.SIGCONT)
-		err = g.cmd.Start()
-	}
-	if err != nil {
+	ownEnd, guardEnd := sockets[0], sockets[1]
+	defer unix.Close(guardEnd) // the guard inherits it
+	unix.CloseOnExec(ownEnd)   // so that the guard reads EOF when this process dies
+	g.socket = os.NewFile(uintptr(ownEnd), proc.GuardArg)
+
+	if err := g.spawn(guardEnd, environment); err != nil {
 		g.socket.Close()
 		return nil, fmt.Errorf("start guard process: %w", err)
 	}
+
 	// SIGTTOU would stop this process if it wrote to the terminal from the background.
 	signal.Ignore(unix.SIGTTOU)
+
 	go func() {
 		defer close(g.Exited)
 		g.cmd.Wait()
 	}()
-	lines := fmt.Appendln(nil, leave, len(argv))
+	g.sendCommand(argv, leaveRunning)
+	return g, nil
+}
+
+// spawn starts a second process of this program, which runs [Main] with the given socket.
+func (g *Process) spawn(socket int, environment []string) error {
+	program, err := proc.Self()
+	if err != nil {
+		return err
+	}
+
+	g.cmd = exec.Command(program, proc.GuardArg, strconv.Itoa(socket))
+	g.cmd.Args[0] = os.Args[0] // ps would otherwise show /proc/self/exe
+	g.cmd.Env = environment
+	g.cmd.Stdin = os.Stdin
+	g.cmd.Stdout = os.Stdout
+	g.cmd.Stderr = os.Stderr
+
+	// A separate process group shields the guard from signals sent to this process's group.
+	g.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	// Wake the guard if it is stopped when this process dies.
+	proc.SetParentDeathSignal(g.cmd.SysProcAttr, unix.SIGCONT)
+
+	return g.cmd.Start()
+}
+
+// sendCommand tells the guard what to run. The command is sent over the socket instead of in the
+// guard's arguments, so that `pkill -9 -f COMMAND` spares the guard, which can then kill the
+// remaining processes.
+func (g *Process) sendCommand(argv []string, leaveRunning bool) {
+	lines := fmt.Appendln(nil, leaveRunning, len(argv))
 	for _, word := range argv {
 		lines = fmt.Appendf(lines, "%q\n", word)
 	}
 	g.socket.Write(lines) // fails only if the guard has exited
-	return g, nil
 }
 
 // Extend sets the time at which the guard kills the command.
@@ -91,7 +117,8 @@ func (g *Process) Terminate() { g.send(order{deadline: g.Deadline, terminate: 1}
 // send writes an order without blocking. It ignores errors, because a guard that gets no more
 // orders kills the command at the last deadline it received.
 func (g *Process) send(o order) {
-	unix.SendmsgN(int(g.socket.Fd()), fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.terminate), nil, nil, unix.MSG_DONTWAIT)
+	line := fmt.Appendln(nil, int64(o.deadline), int(o.signal), o.terminate)
+	unix.SendmsgN(int(g.socket.Fd()), line, nil, nil, unix.MSG_DONTWAIT)
 	g.cmd.Process.Signal(unix.SIGCONT) // in case the guard is stopped
 }
 
@@ -100,24 +127,32 @@ func (g *Process) send(o order) {
 // Result must be called after the guard has exited.
 func (g *Process) Result() (cutShort bool, err error) {
 	code := g.cmd.ProcessState.ExitCode()
-	if code < 0 {
-		return false, exit.Failure{Status: exit.Other, Text: "the command was killed because its guard process died: " + g.cmd.ProcessState.String()}
+	if code < 0 { // a signal killed the guard itself
+		text := "the command was killed because its guard process died: " + g.cmd.ProcessState.String()
+		return false, exit.Failure{Status: exit.Other, Text: text}
 	}
-	switch _, s, cutShort := g.responses(); {
+
+	// The guard exits with the command's status, and has already printed any error of its own.
+	_, killedBy, cutShort := g.responses()
+	switch {
 	case code == 0:
 		return cutShort, nil
-	case s != 0:
-		return false, exit.BySignal(s)
+	case killedBy != 0:
+		return false, exit.BySignal(killedBy)
+	default:
+		return false, exit.Failure{Status: code}
 	}
-	return false, exit.Failure{Status: code}
 }
 
-// responses returns what the guard has written to the socket; see [Main].
-func (g *Process) responses() (group int, s syscall.Signal, cutShort bool) {
-	text := make([]byte, 40)
-	n, _, _ := unix.Recvfrom(int(g.socket.Fd()), text, unix.MSG_DONTWAIT)
-	fmt.Sscan(string(text[:max(n, 0)]), &group, (*int)(&s), &cutShort)
-	return group, s, cutShort
+// responses consumes what the guard has written to the socket; see [Main]. Values that it has not
+// written are zero.
+func (g *Process) responses() (group int, killedBy syscall.Signal, cutShort bool) {
+	buf := make([]byte, 40) // enough for two numbers and a bool
+	n, _, _ := unix.Recvfrom(int(g.socket.Fd()), buf, unix.MSG_DONTWAIT)
+	if n > 0 {
+		fmt.Sscan(string(buf[:n]), &group, (*int)(&killedBy), &cutShort)
+	}
+	return group, killedBy, cutShort
 }
 
 // killTimeout is how long `locker run` waits for killed processes to exit when the locks are lost
@@ -144,15 +179,21 @@ func (g *Process) Stop() {
 func (g *Process) killAll() {
 	group, _, _ := g.responses()
 	defer terminal.TakeBack(group, unix.Getpgrp(), g.settings)
-	for end := time.Now().Add(killTimeout); time.Now().Before(end); time.Sleep(time.Millisecond) {
-		left := proc.Family(group, g.spared)
-		if len(left) == 0 {
+
+	// Repeat until none is left, because a process can fork between the listing and the signal.
+	deadline := time.Now().Add(killTimeout)
+	for time.Now().Before(deadline) {
+		remaining := proc.Family(group, g.spared)
+		if len(remaining) == 0 {
 			return
 		}
-		for _, pid := range left {
+		for _, pid := range remaining {
 			unix.Kill(pid, unix.SIGKILL)
-			unix.Wait4(pid, nil, unix.WNOHANG, nil)
+			unix.Wait4(pid, nil, unix.WNOHANG, nil) // an adopted zombie would stay in the list
 		}
+		time.Sleep(time.Millisecond)
 	}
-	show.Notice("gave up on processes that are stuck in the kernel and may still complete a write: %s", proc.NamesOf(proc.Family(group, g.spared)))
+
+	names := proc.NamesOf(proc.Family(group, g.spared))
+	show.Notice("gave up on processes that are stuck in the kernel and may still complete a write: %s", names)
 }

@@ -3,7 +3,6 @@
 package guard
 
 import (
-	"cmp"
 	"syscall"
 	"time"
 
@@ -24,6 +23,10 @@ const (
 
 	// killDelay is how long those processes get between SIGTERM and SIGKILL.
 	killDelay = time.Second
+
+	// killInterval is how often SIGKILL is repeated until all processes are gone. The exact value
+	// isn't critical.
+	killInterval = 10 * time.Millisecond
 )
 
 // A supervisor follows the orders of `locker run` until the command and its descendants have
@@ -48,32 +51,45 @@ type supervisor struct {
 	cutShort  bool          // some of them were still working for the command at that point
 }
 
-// run returns once the command and all its descendants have exited, or only the command if s.leave
-// is set. Its error describes how the command exited, and is nil for exit status 0.
+// run returns once the command and all its descendants have exited, or only the command if
+// s.leaveRunning is set. Its error describes how the command exited, and is nil for exit status 0.
 func (s *supervisor) run() error {
-	for pause := Interval; ; s.orders.ready(pause) {
+	pause := Interval
+	for {
 		// Read the clock before the orders, so that if this process is paused in between, the
 		// orders that arrive meanwhile extend the deadline.
 		now := proc.Clock()
 		s.readOrders(now)
-		if s.child.reap() {
+
+		allGone := s.child.reap()
+		if allGone {
 			s.child.leaveTerminal() // one of the command's jobs may have had the terminal
 			return s.result()
 		}
-		if !s.child.running && s.exitedAt == 0 {
+
+		justExited := !s.child.running && s.exitedAt == 0
+		if justExited {
 			s.exitedAt = now
 			s.child.leaveTerminal() // so that Ctrl-C reaches a script that continues
+
+			// A command that had to be stopped may leave nothing running.
 			if s.leaveRunning && !s.killNow && !s.terminating {
 				return s.child.result
 			}
 		}
 		s.windDown(now)
-		s.expired = s.expired || !s.killNow && now >= s.deadline
+
+		// An order to kill has a zero deadline, which doesn't count as a missed one.
+		if !s.killNow && now >= s.deadline {
+			s.expired = true
+		}
 		if s.mustKill(now) {
 			s.child.signalAll(unix.SIGKILL)
 			s.child.warnIfStuck(now)
-			pause = 10 * time.Millisecond
+			pause = killInterval
 		}
+
+		s.orders.ready(pause) // sleeps, but wakes early for an order or a child
 	}
 }
 
@@ -82,10 +98,14 @@ func (s *supervisor) readOrders(now time.Duration) {
 	for s.orders.ready(0) {
 		o, err := s.orders.next()
 		if err != nil {
-			s.killNow, s.runDied, s.orders.fd = true, true, -1
+			s.killNow = true
+			s.runDied = true
+			s.orders.fd = -1 // stop polling the socket, which stays readable at EOF
 			return
 		}
-		s.deadline, s.killNow = o.deadline, o.deadline == 0
+
+		s.deadline = o.deadline
+		s.killNow = o.deadline == 0
 		if o.signal != 0 {
 			s.pass(o.signal, now)
 		}
@@ -100,13 +120,22 @@ func (s *supervisor) readOrders(now time.Duration) {
 // processes that still work for the command.
 func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	s.child.pass(signal)
-	switch {
-	case !exit.Urgent(signal, s.child.running):
-	case s.child.running:
-		s.hurry = true
-	case s.idleSince == 0:
+	if !exit.Urgent(signal, s.child.running) {
+		return
+	}
+
+	if s.child.running {
+		s.hurry = true // takes effect when the command exits
+		return
+	}
+
+	if s.idleSince == 0 {
+		// The guard is waiting for background jobs. Backdate the end of that wait, so that windDown
+		// terminates them immediately. Their work is unfinished, so the run must not succeed.
 		s.idleSince = now - lingerTimeout
-		s.child.result = cmp.Or(s.child.result, error(exit.BySignal(signal)))
+		if s.child.result == nil {
+			s.child.result = exit.BySignal(signal)
+		}
 	}
 }
 
@@ -116,25 +145,47 @@ func (s *supervisor) windDown(now time.Duration) {
 	if s.child.running {
 		return
 	}
-	if s.idleSince == 0 && (s.hurry || exit.StatusOf(s.child.result) > exit.Signal || now >= s.exitedAt+finishTimeout || !proc.AtWork(s.child.group)) {
+
+	if s.idleSince == 0 && !s.shouldWaitForJobs(now) {
 		s.idleSince = now
 	}
-	if s.idleSince != 0 && !s.signaled && now >= s.idleSince+lingerTimeout {
-		s.signaled, s.cutShort = true, proc.AtWork(s.child.group)
-		s.child.terminateLeftBehind(s.idleSince >= s.exitedAt+finishTimeout)
+
+	lingerOver := s.idleSince != 0 && now >= s.idleSince+lingerTimeout
+	if lingerOver && !s.signaled {
+		s.signaled = true
+		s.cutShort = proc.AtWork(s.child.group)
+		jobsTimedOut := s.idleSince >= s.exitedAt+finishTimeout
+		s.child.terminateLeftBehind(jobsTimedOut)
 	}
+}
+
+// shouldWaitForJobs reports whether the command, which has exited, has background jobs that may
+// still finish their work.
+func (s *supervisor) shouldWaitForJobs(now time.Duration) bool {
+	if s.hurry || exit.StatusOf(s.child.result) > exit.Signal {
+		return false // a signal asked the command to exit, or killed it
+	}
+	if now >= s.exitedAt+finishTimeout {
+		return false
+	}
+	return proc.AtWork(s.child.group)
 }
 
 // mustKill reports whether it is time for SIGKILL.
 func (s *supervisor) mustKill(now time.Duration) bool {
-	return s.killNow || s.expired || s.idleSince != 0 && now >= s.idleSince+lingerTimeout+killDelay
+	survivedWindDown := s.idleSince != 0 && now >= s.idleSince+lingerTimeout+killDelay
+	return s.killNow || s.expired || survivedWindDown
 }
 
 // result returns the outcome once all processes have exited.
 func (s *supervisor) result() error {
 	switch {
 	case s.expired && !s.terminating: // when terminating, `locker run` reports the reason itself
-		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` did not confirm in time that it still held the locks"}
+		return exit.Failure{
+			Status: exit.Lost,
+			Text: "the command was killed because `locker run` did not confirm in time " +
+				"that it still held the locks",
+		}
 	case s.runDied:
 		return exit.Failure{Status: exit.Lost, Text: "the command was killed because `locker run` died"}
 	}
