@@ -37,8 +37,10 @@ type announcer struct {
 // say writes a line to standard error, after any earlier ones. It doesn't wait for the write, which
 // can block on a stopped terminal or a full pipe.
 func (a *announcer) say(text string) {
-	earlier, written := a.written, make(chan struct{})
+	earlier := a.written
+	written := make(chan struct{})
 	a.written = written
+
 	go func() {
 		defer close(written)
 		if earlier != nil {
@@ -54,7 +56,8 @@ func (a *announcer) acquired() {
 	if a.waitingFor != "" {
 		a.say("acquired " + a.waitingFor + " after " + a.waited())
 	}
-	a.waitingFor, a.began = "", time.Time{}
+	a.waitingFor = ""
+	a.began = time.Time{}
 }
 
 // retrying reports that the wait continues after an error, at most once per repeatInterval.
@@ -70,17 +73,19 @@ func (a *announcer) waited() string { return time.Since(a.began).Round(time.Seco
 
 // queuePosition describes this program's position in the queue.
 func queuePosition(c *connect.Conn, waiters []keys.Waiter) string {
-	own := c.Etcd.Leases()
-	before := slices.IndexFunc(waiters, func(w keys.Waiter) bool {
-		return slices.ContainsFunc(own, func(l *etcd.Lease) bool { return int64(l.ID) == w.Lease })
-	})
-	switch before {
-	case 0:
-		return "next in the queue"
-	case -1:
-		before = len(waiters)
+	ownLeases := c.Etcd.Leases()
+	isOwn := func(w keys.Waiter) bool {
+		return slices.ContainsFunc(ownLeases, func(l *etcd.Lease) bool { return int64(l.ID) == w.Lease })
 	}
-	return fmt.Sprintf("%d ahead in the queue", before)
+
+	ahead := slices.IndexFunc(waiters, isOwn)
+	if ahead == 0 {
+		return "next in the queue"
+	}
+	if ahead < 0 {
+		ahead = len(waiters) // this program has no entry, so it will join at the end
+	}
+	return fmt.Sprintf("%d ahead in the queue", ahead)
 }
 
 // follow reports who holds a lock and how many waiters are ahead of this program, until stop is
@@ -90,6 +95,7 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 	if a.disabled {
 		return func() {}
 	}
+
 	what := show.Text(name)
 	if slots > 0 {
 		what = "a slot of " + what
@@ -97,9 +103,11 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 	if a.began.IsZero() { // keep the start time when resuming after an outage
 		a.began = time.Now()
 	}
+
+	reader := &queueReader{conn: c, queue: queue, semaphore: slots > 0}
 	ctx, cancel := context.WithCancel(ctx)
 	var following sync.WaitGroup
-	following.Go(func() { a.poll(ctx, what, &queueReader{conn: c, queue: queue, semaphore: slots > 0}) })
+	following.Go(func() { a.poll(ctx, what, reader) })
 	return func() {
 		cancel()
 		following.Wait()
@@ -109,35 +117,47 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 // poll reads the queue until ctx is done. It prints the status whenever it changes, and at least
 // once per repeatInterval. what names the lock or semaphore.
 func (a *announcer) poll(ctx context.Context, what string, r *queueReader) {
-	ticks := time.NewTicker(announceInterval)
-	defer ticks.Stop()
-	last, said := "", time.Now()
+	ticker := time.NewTicker(announceInterval)
+	defer ticker.Stop()
+
+	lastText := ""
+	printedAt := time.Now()
 	for {
 		select {
-		case <-ticks.C:
+		case <-ticker.C:
 		case <-ctx.Done():
 			return
 		}
+
 		status := r.read(ctx)
-		text, waited := status.String(), ""
-		if time.Since(said) >= repeatInterval {
-			waited = " for " + a.waited()
-		} else if text == "" || text == last {
+		text := status.String()
+		changed := text != "" && text != lastText // an unknown status is no news
+		repeatDue := time.Since(printedAt) >= repeatInterval
+		if !changed && !repeatDue {
 			continue
+		}
+
+		line := "waiting for " + what
+		if repeatDue {
+			line += " for " + a.waited()
 		}
 		// The expiry of a detached lock changes every second, so it is not part of the comparison
 		// and is read only for a line that will be printed.
 		status.holder = state.WithExpiry(ctx, r.conn.Etcd, status.holder)
-		a.say("waiting for " + what + waited + status.String())
-		last, said, a.waitingFor = text, time.Now(), what
+		a.say(line + status.String())
+
+		lastText = text
+		printedAt = time.Now()
+		a.waitingFor = what
 	}
 }
 
 // A queueStatus describes who holds a lock and where this program is in the queue. The zero value
 // means that both are unknown, and prints as "".
 type queueStatus struct {
-	holder           state.Holder // the first one, if there are several
-	heldBy, position string
+	holder   state.Holder // the first one, if there are several
+	heldBy   string       // such as ", held by HOST:PID"; empty for a semaphore
+	position string       // such as "; next in the queue"
 }
 
 func (s queueStatus) String() string { return s.heldBy + s.holder.LeaseNote() + s.position }
@@ -158,15 +178,18 @@ func (r *queueReader) read(ctx context.Context) queueStatus {
 	if err != nil || len(holders) == 0 || len(waiters) == 0 {
 		return queueStatus{}
 	}
-	h := holders[0]
+
+	holder := holders[0]
+	holderChanged := r.token != 0 && r.token != holder.Token
 	// Skip readers, because the next one in the list may have held the lock all along.
-	if r.token != 0 && r.token != h.Token && h.Mode != state.Reading {
+	if holderChanged && holder.Mode != state.Reading {
 		r.since = time.Now().Format(" since 15:04")
 	}
-	r.token = h.Token
-	status := queueStatus{holder: h, position: "; " + queuePosition(r.conn, waiters)}
+	r.token = holder.Token
+
+	status := queueStatus{holder: holder, position: "; " + queuePosition(r.conn, waiters)}
 	if !r.semaphore {
-		status.heldBy = ", held by " + h.String() + r.since
+		status.heldBy = ", held by " + holder.String() + r.since
 		if len(holders) > 1 {
 			status.heldBy += " and other readers"
 		}

@@ -14,30 +14,44 @@ func (o *Options) split(args []string) error {
 	// "-- NAME -- COMMAND" accepts any name, but only one: more words could be a command whose lock
 	// name was an unset variable.
 	if len(args) > 3 && args[0] == "--" && args[2] == "--" {
-		o.names, o.argv = args[1:2], args[3:]
+		o.names = args[1:2]
+		o.argv = args[3:]
 		return nil
 	}
-	names, argv := args, []string(nil)
-	if end := slices.Index(args, "--"); end >= 0 {
-		names, argv = args[:end], args[end+1:]
+
+	names := args
+	var argv []string
+	if separator := slices.Index(args, "--"); separator >= 0 {
+		names = args[:separator]
+		argv = args[separator+1:]
 	}
+
 	if i := slices.IndexFunc(names, cli.HasTypographicDash); i >= 0 && !o.forceNames {
-		return exit.Usagef("%s starts with a typographic dash; retype it with - or --, or add -force-names if it is a lock name", show.Text(cli.WithoutValue(names[i])))
+		return exit.Usagef("%s starts with a typographic dash; "+
+			"retype it with - or --, or add -force-names if it is a lock name",
+			show.Text(cli.WithoutValue(names[i])))
 	}
 	if len(names) == 0 || len(argv) == 0 {
 		return exit.Usagef("missing lock name or command: expected NAME... -- COMMAND; see locker run -h")
 	}
 	if program := remoteProgram(names); program != "" && !o.forceNames {
-		return exit.Usagef("missing -- before %s: it would be treated as a lock name, and %s would run on this host; add -force-names if that is intended", show.Text(program), show.Text(argv[0]))
+		return exit.Usagef("missing -- before %s: it would be treated as a lock name, "+
+			"and %s would run on this host; add -force-names if that is intended",
+			show.Text(program), show.Text(argv[0]))
 	}
+
 	// Unlike the other subcommands, run rejects flags after a name. They may come from a variable
 	// that holds a name, or belong to a command whose -- is missing, and -s or -n would then
 	// silently weaken the lock.
 	for _, name := range names {
 		if strings.HasPrefix(name, "-") {
-			return exit.Usagef("flag %s must come before the lock names; if it belongs to the command, put -- before the command", show.Text(cli.WithoutValue(name)))
+			return exit.Usagef("flag %s must come before the lock names; "+
+				"if it belongs to the command, put -- before the command",
+				show.Text(cli.WithoutValue(name)))
 		}
 	}
-	o.names, o.argv = names, argv
+
+	o.names = names
+	o.argv = argv
 	return nil
 }

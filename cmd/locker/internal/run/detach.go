@@ -43,7 +43,8 @@ func NewDetachOptions(flags *flag.FlagSet) *DetachOptions {
 func (o *DetachOptions) complete(name, defaultValue string) error {
 	switch {
 	case o.ttl == 0:
-		return exit.Usagef("-ttl is required and must be at least 2s, so that a forgotten lock expires; for example, use -ttl 2h")
+		return exit.Usagef("-ttl is required and must be at least 2s, so that a forgotten lock expires; " +
+			"for example, use -ttl 2h")
 	case o.ttl > maxDetachedTTL:
 		return exit.Usagef("-ttl %v must be at most 365d", o.ttl)
 	case o.ttlUnit.IsSuspect(o.run.isVerbose()):
@@ -52,6 +53,7 @@ func (o *DetachOptions) complete(name, defaultValue string) error {
 	if err := checkTTL(o.ttl); err != nil {
 		return err
 	}
+
 	o.run.names = []string{name}
 	o.run.verbose = true // acquire is meant for CI services, which kill a job that prints nothing
 	return o.run.completeFlags(defaultValue)
@@ -78,18 +80,26 @@ func Detach(settings *connect.Settings, o DetachOptions, name string) error {
 func (h *held) detach(name string, ttl time.Duration, w io.Writer) error {
 	var token int64
 	err := interruptible(h.signals, func(ctx context.Context) (err error) {
-		if token, err = h.reports[0].Detach(ctx, ttl); err != nil {
+		token, err = h.reports[0].Detach(ctx, ttl)
+		if err != nil {
 			return h.Explain(err)
 		}
 		return writeToken(ctx, w, token)
 	})
-	h.hurry = errors.As(err, new(exit.BySignal))
+
+	h.hurry = errors.As(err, new(exit.BySignal)) // after a signal, don't wait out an outage
 	released, _ := runCleanup(h, func() bool {
-		undone := err != nil && h.undoDetach(name, token)
-		return h.Close() == nil && undone
+		undone := false
+		if err != nil {
+			undone = h.undoDetach(name, token)
+		}
+		closeErr := h.Close()
+		return undone && closeErr == nil
 	})
+
 	if err != nil && !released {
-		show.Notice("%s may stay held until its TTL expires; to find out and release it: %s", show.Text(name), h.Command("release", name))
+		show.Notice("%s may stay held until its TTL expires; to find out and release it: %s",
+			show.Text(name), h.Command("release", name))
 	}
 	return err
 }
@@ -102,13 +112,15 @@ const undoTimeout = 15 * time.Second
 // If Detach failed, token is 0 and the client releases the lock by itself, provided that it isn't
 // closed before etcd is back.
 func (h *held) undoDetach(name string, token int64) bool {
-	for end := time.Now().Add(undoTimeout); time.Now().Before(end); {
+	deadline := time.Now().Add(undoTimeout)
+	for time.Now().Before(deadline) {
 		// No lock has token 0, so in that case Release only waits for a response.
-		switch err := h.Locks.Release(context.Background(), name, token); {
-		case err == nil, errors.Is(err, locker.ErrLost):
-			return true
-		case !errors.Is(err, locker.ErrNoAnswer):
-			return false
+		err := h.Locks.Release(context.Background(), name, token)
+		if err == nil || errors.Is(err, locker.ErrLost) {
+			return true // either way, the lock is not held with this token
+		}
+		if !errors.Is(err, locker.ErrNoAnswer) {
+			return false // only an outage is worth waiting out
 		}
 	}
 	return false

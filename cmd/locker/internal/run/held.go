@@ -1,7 +1,6 @@
 package run
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -46,17 +45,27 @@ func heldEntry(token int64, key string) string {
 
 // environment returns the command's environment.
 func (h *held) environment(o Options) []string {
-	all := strings.Fields(os.Getenv(heldVariable))
+	entries := strings.Fields(os.Getenv(heldVariable)) // what this run's callers hold
 	for _, r := range h.reports {
-		guard := r.Guard()
-		all = append(all, heldEntry(r.Token, string(guard.KeyBytes())))
+		entries = append(entries, heldEntry(r.Token, keyOf(r)))
 	}
-	env := append(os.Environ(), "LOCKER_NAME="+strings.Join(o.names, " "), "LOCKER_TOKEN="+strings.Trim(fmt.Sprint(h.tokens), "[]"),
-		heldVariable+"="+strings.Join(all, " "))
-	if o.slots > 0 {
+	tokens := strings.Trim(fmt.Sprint(h.tokens), "[]") // separated by spaces
+
+	env := append(os.Environ(),
+		"LOCKER_NAME="+strings.Join(o.names, " "),
+		"LOCKER_TOKEN="+tokens,
+		heldVariable+"="+strings.Join(entries, " "),
+	)
+	if o.slots > 0 { // a semaphore is always the only lock
 		env = append(env, fmt.Sprintf("LOCKER_SLOT=%d", h.reports[0].Slot))
 	}
 	return env
+}
+
+// keyOf returns the etcd key that r holds. Only for a plain lock is that the same as its name.
+func keyOf(r locker.Report) string {
+	compare := r.Guard()
+	return string(compare.KeyBytes())
 }
 
 // remaining returns how long all locks are certain to be held.
@@ -73,25 +82,38 @@ func (h *held) remaining() time.Duration {
 // well before `docker stop` kills it at 10 s.
 const cleanupTimeout = 3 * time.Second
 
-// runCleanup calls f, one of the cleanup steps of a run, and reports whether f returned. After a signal,
-// all steps together get cleanupTimeout. If that expires, f is left running until the process
-// exits.
-func runCleanup[T any](h *held, f func() T) (result T, ended bool) {
+// hurryIfSignaled limits the cleanup to cleanupTimeout if err has the exit status of a command that
+// a signal killed.
+func (h *held) hurryIfSignaled(err error) {
+	if exit.StatusOf(err) > exit.Signal {
+		h.hurry = true
+	}
+}
+
+// runCleanup calls f, one of the cleanup steps of a run, and reports whether f returned. After a
+// signal, all steps together get cleanupTimeout. If that expires, f is left running until the
+// process exits.
+func runCleanup[T any](h *held, f func() T) (result T, returned bool) {
 	results := make(chan T, 1)
 	go func() { results <- f() }()
+
 	for {
+		// The timer starts only once, and closes a channel so that the later steps see it too.
 		if h.hurry && h.cleanupExpired == nil {
-			over := make(chan struct{})
-			time.AfterFunc(cleanupTimeout, func() { close(over) })
-			h.cleanupExpired = over
+			expired := make(chan struct{})
+			time.AfterFunc(cleanupTimeout, func() { close(expired) })
+			h.cleanupExpired = expired
 		}
+
 		select {
 		case result = <-results:
 			return result, true
 		case <-h.cleanupExpired:
 			return result, false
 		case s := <-h.signals:
-			h.hurry = h.hurry || exit.Urgent(s, false)
+			if exit.Urgent(s, false /* running */) {
+				h.hurry = true
+			}
 		}
 	}
 }
@@ -100,23 +122,32 @@ func runCleanup[T any](h *held, f func() T) (result T, ended bool) {
 // respond, the locks are released when their lease expires.
 func (h *held) releaseAll() (lost error) {
 	type result struct{ lost, releaseErr error }
-	r, ended := runCleanup(h, func() (r result) {
+	r, returned := runCleanup(h, func() (r result) {
 		r.lost, r.releaseErr = h.release()
 		return r
 	})
-	if !ended {
+	if !returned {
 		r.releaseErr = errors.New("etcd is not responding")
 	}
-	if r.lost == nil && r.releaseErr != nil && len(h.reports) > 0 && !h.failed {
-		fmt.Fprintln(os.Stderr, "locker: release failed, so the locks stay held until their lease expires:", strings.TrimPrefix(r.releaseErr.Error(), "locker: "))
+
+	// A failed release gets only a warning, and none if the run has another error to print.
+	locksRemain := r.releaseErr != nil && len(h.reports) > 0
+	hasOtherError := r.lost != nil || h.failed
+	if locksRemain && !hasOtherError {
+		reason := strings.TrimPrefix(r.releaseErr.Error(), "locker: ")
+		fmt.Fprintln(os.Stderr,
+			"locker: release failed, so the locks stay held until their lease expires:", reason)
 	}
 	return r.lost
 }
 
+// release releases the locks in reverse order, and closes the connection. lost is non-nil if a lock
+// had already been lost, and releaseErr if one may still be held.
 func (h *held) release() (lost, releaseErr error) {
-	for _, forget := range slices.Backward(h.cancels) {
-		forget()
+	for _, cancel := range slices.Backward(h.cancels) {
+		cancel()
 	}
+
 	for _, r := range slices.Backward(h.reports) {
 		err := r.Unlock()
 		if errors.Is(err, locker.ErrLost) {
@@ -126,5 +157,9 @@ func (h *held) release() (lost, releaseErr error) {
 			break // Close releases the others
 		}
 	}
-	return lost, cmp.Or(h.Close(), releaseErr)
+
+	if err := h.Close(); err != nil {
+		releaseErr = err
+	}
+	return lost, releaseErr
 }

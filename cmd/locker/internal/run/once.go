@@ -19,7 +19,8 @@ import (
 )
 
 // errCutShort is the failure of a run whose command succeeded but left background jobs running.
-var errCutShort = errors.New("its background jobs had to be terminated, so the run counts as failed (use -leave-running if they need not finish)")
+var errCutShort = errors.New("its background jobs had to be terminated, so the run counts as failed " +
+	"(use -leave-running if they need not finish)")
 
 // runOnce calls run, unless the job has already completed this tick or a later one. Nothing is
 // recorded for a run without a tick.
@@ -35,39 +36,64 @@ func (h *held) runOnce(o Options, run func() error) error {
 		h.explainSkip(o)
 		return nil
 	}
+
 	began := time.Now()
-	if ago := began.Sub(h.job.Success.Began); o.every > cli.Duration(time.Hour) && ago < time.Duration(o.every/2) {
-		show.Notice("%s also ran %s ago, in the previous interval; if this happens every time, shift the -every intervals, for example with -from 12h", show.Text(o.names[0]), show.Duration(max(ago, 0)))
-	}
+	h.warnIfRanRecently(o, began)
 	if err := run(); err != nil {
 		return h.recordFailure(o, err)
 	}
-	success := h.job.Succeed(keys.Success{Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}, o.nextTick(h.job))
-	if err := h.recordCompletion(success); err != nil {
-		return fmt.Errorf("%s succeeded, but the tick may not have been recorded, so it may run again: %w", o.argv[0], err)
+
+	success := keys.Success{Tick: o.tick, Began: began, Ended: time.Now(), Value: o.value}
+	update := h.job.Succeed(success, o.nextTick(h.job))
+	if err := h.recordCompletion(update); err != nil {
+		return fmt.Errorf("%s succeeded, but the tick may not have been recorded, so it may run again: %w",
+			o.argv[0], err)
 	}
 	return nil
 }
 
+// warnIfRanRecently warns if an infrequent job also ran less than half an interval ago. That
+// suggests that its start times straddle two intervals, as they do for a nightly job that is tried
+// from 22:00 to 5:00.
+func (h *held) warnIfRanRecently(o Options, now time.Time) {
+	ago := now.Sub(h.job.Success.Began)
+	if !o.isInfrequent() || ago >= time.Duration(o.every/2) {
+		return
+	}
+
+	ago = max(ago, 0) // another host's clock may be ahead
+	show.Notice("%s also ran %s ago, in the previous interval; "+
+		"if this happens every time, shift the -every intervals, for example with -from 12h",
+		show.Text(o.names[0]), show.Duration(ago))
+}
+
+// isInfrequent reports whether the run is a job whose interval is longer than an hour.
+func (o *Options) isInfrequent() bool { return o.every > cli.Duration(time.Hour) }
+
 // recordFailure records a run that failed with err, and returns the error to report.
 func (h *held) recordFailure(o Options, err error) error {
 	// After a signal, recording the failure counts toward cleanupTimeout.
-	h.hurry = h.hurry || exit.StatusOf(err) > exit.Signal
+	h.hurryIfSignaled(err)
 	failure := h.job.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
-	switch {
+
 	// Every retry would repeat the command's work and leave the same processes behind, so skip the
 	// tick, as Schedule does after a panic. Never skip after a signal, which may be the cause, or
 	// for a numeric tick, because rerunning a failed pipeline must not pass without doing anything.
-	case errors.Is(err, errCutShort) && !h.hurry && !job.IsNumber(o.tick):
-		if unrecorded := h.recordCompletion(failure.Skip(o.nextTick(h.job))); unrecorded != nil {
-			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w", err, unrecorded)
+	if errors.Is(err, errCutShort) && !h.hurry && !job.IsNumber(o.tick) {
+		skip := failure.Skip(o.nextTick(h.job))
+		if recordErr := h.recordCompletion(skip); recordErr != nil {
+			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w",
+				err, recordErr)
 		}
 		return fmt.Errorf("%w; this tick will not be retried", err)
-	case isLockLoss(err): // only the holder may write the record
-	default:
-		// Only monitoring needs this record, so it gets one attempt and its error is ignored.
-		runCleanup(h, func() error { return h.record(failure) })
 	}
+
+	if isLockLoss(err) {
+		return err // only the holder may write the record
+	}
+
+	// Only monitoring needs this record, so it gets one attempt and its error is ignored.
+	runCleanup(h, func() error { return h.record(failure) })
 	return err
 }
 
@@ -84,81 +110,103 @@ func (o *Options) isComplete(j job.Job) bool {
 // explainSkip reports that the tick is complete, if the user asked for progress or the skip may be
 // a mistake.
 func (h *held) explainSkip(o Options) {
-	later, flag := o.laterTickNote(h.job.Tick), "-once"
-	if later == "" && !o.isVerbose() {
+	note := o.laterTickNote(h.job.Tick)
+	mayBeMistake := note != ""
+	if !mayBeMistake && !o.isVerbose() {
 		return
 	}
+
+	flags := "-once"
 	if o.every > 0 {
-		flag = "-every"
+		flags = "-every"
 	}
 	if o.from > 0 {
-		flag += " and -from"
+		flags += " and -from"
 	}
-	advice := "to run it again, omit " + flag
+	advice := "to run it again, omit " + flags
+
 	// Time catches up with a late date, but a number that is too high blocks the job indefinitely.
-	if later != "" && job.IsNumber(o.tick) {
+	if mayBeMistake && job.IsNumber(o.tick) {
 		advice += "; if the recorded tick is wrong, forget the job: " + h.resetCommand(o.names[0])
 	}
+
+	// A failed run can complete a tick too; see recordFailure.
 	ran := "already ran"
-	if a := h.job.Attempt; a.Tick.Equal(h.job.Tick) && a.Outcome != keys.Succeeded {
+	if last := h.job.Attempt; last.Tick.Equal(h.job.Tick) && last.Outcome != keys.Succeeded {
 		ran += " and failed"
 	}
-	show.Notice("%s %s for tick %s%s; %s", show.Text(o.names[0]), ran, job.ShowTick(h.job.Tick), later, advice)
+	show.Notice("%s %s for tick %s%s; %s", show.Text(o.names[0]), ran, job.ShowTick(h.job.Tick), note, advice)
 }
 
-// laterTickNote returns text for a message if the last completed tick is later than this run's, and ""
-// otherwise. That happens if the hosts disagree about the time, or if the ticks wrap around, as
-// week numbers do in January, which would keep the job from running for a year.
+// laterTickNote returns text for a message if the last completed tick is later than this run's, and
+// "" otherwise.
 func (o *Options) laterTickNote(last time.Time) string {
-	switch {
-	case !last.After(o.tick):
+	if !last.After(o.tick) {
 		return ""
-	case job.IsNumber(last) && o.tick.UnixNano() < last.UnixNano()/2:
-		return fmt.Sprintf(", which is later than %s; ticks must always increase, so use -every or a date instead of a week or day number", job.ShowTick(o.tick))
-	case o.every > 0:
-		return fmt.Sprintf(", which is later than %s; check that the clocks and time zones of all hosts agree", job.ShowTick(o.tick))
 	}
-	return ", which is later than " + job.ShowTick(o.tick)
+
+	note := ", which is later than " + job.ShowTick(o.tick)
+	switch {
+	case job.IsNumber(last) && o.tick.UnixNano() < last.UnixNano()/2:
+		// A number that fell by more than half has probably wrapped around, as week numbers do in
+		// January, which would keep the job from running for a year.
+		note += "; ticks must always increase, so use -every or a date instead of a week or day number"
+	case o.every > 0:
+		// These ticks come from the clock, so the hosts disagree about the time.
+		note += "; check that the clocks and time zones of all hosts agree"
+	}
+	return note
 }
 
 // overdue describes the job's last success if no run finished in the previous interval, and returns
 // "" otherwise.
 func (h *held) overdue(ctx context.Context, o Options) string {
-	// Skip frequent jobs, which are often late, and waits that a signal interrupted.
-	if o.every <= cli.Duration(time.Hour) || errors.Is(ctx.Err(), context.Canceled) {
+	if !o.isInfrequent() {
+		return "" // frequent jobs are often late
+	}
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return "" // a signal interrupted the wait
+	}
+
+	// Don't use ctx, which has expired if the wait timed out.
+	record, err := state.Job(context.Background(), h.Conn, o.names[0])
+	if err != nil || !record.HasSucceeded() || job.IsNumber(record.Tick) {
+		return "" // there is no time to compare with
+	}
+
+	endOfPrevious := o.tick.Add(-time.Nanosecond)
+	previousTick := job.TickOf(endOfPrevious, time.Duration(o.every), time.Duration(o.from))
+	if !record.Tick.Before(previousTick) {
 		return ""
 	}
-	last, err := state.Job(context.Background(), h.Conn, o.names[0])
-	before := job.TickOf(o.tick.Add(-time.Nanosecond), time.Duration(o.every), time.Duration(o.from))
-	if err != nil || !last.HasSucceeded() || job.IsNumber(last.Tick) || !last.Tick.Before(before) {
-		return ""
-	}
-	return last.SuccessPhrase()
+	return record.SuccessPhrase()
 }
 
 // nextTick returns the tick that follows this run's, or zero if it is unknown.
 func (o *Options) nextTick(j job.Job) time.Time {
-	switch every := time.Duration(o.every); {
-	case every > 0:
+	if every := time.Duration(o.every); every > 0 {
 		// Aim for the middle of the next interval, because not all local days have 24 hours.
-		return job.TickOf(o.tick.Add(every+every/2), every, time.Duration(o.from))
-	case job.IsNumber(o.tick):
-		return time.Time{}
+		middleOfNext := o.tick.Add(every + every/2)
+		return job.TickOf(middleOfNext, every, time.Duration(o.from))
+	}
+	if job.IsNumber(o.tick) {
+		return time.Time{} // numbers follow no schedule
 	}
 	return j.Next // a Schedule of the same job still expects its next tick
 }
 
-// recordCompletion stores an update that completes the tick. It retries for as long as the lock is held,
-// because otherwise the job would run again.
+// recordCompletion stores an update that completes the tick.
 func (h *held) recordCompletion(u keys.Update) error {
-	err, ended := runCleanup(h, func() error {
+	err, returned := runCleanup(h, func() error {
+		// Without the record the job would run again, so retry for as long as the lock is held.
 		for {
-			if err := h.record(u); !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
+			err := h.record(u)
+			if !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
 				return err
 			}
 		}
 	})
-	if !ended {
+	if !returned { // a signal cut the retries short
 		err = locker.ErrNoAnswer
 	}
 	return h.Explain(err)
@@ -166,33 +214,50 @@ func (h *held) recordCompletion(u keys.Update) error {
 
 // record stores as much of an update as the user may write, provided that the lock is still held.
 func (h *held) record(u keys.Update) error {
-	guard := h.reports[0].Guard()
-	held := []*pb.Compare{keys.Unchanged(string(guard.KeyBytes()), h.reports[0].Token)}
-	for n := keys.RecordKeys - h.job.Denied; ; n-- {
-		puts := u.Puts(h.job.Name, n)
+	lock := h.reports[0] // a job has only one
+	stillHeld := []*pb.Compare{keys.Unchanged(keyOf(lock), lock.Token)}
+
+	// Start with the keys that the user may read, and drop the last one whenever etcd denies the
+	// write. The first key holds the tick, so it can't be dropped.
+	for numKeys := keys.RecordKeys - h.job.Denied; ; numKeys-- {
+		puts := u.Puts(h.job.Name, numKeys)
 		if len(puts) == 0 {
-			return nil
+			return nil // the update changes none of the remaining keys
 		}
-		switch r := h.Etcd.CommitAlone(h.Etcd.Within(h.lost), &pb.TxnRequest{Compare: held, Success: puts}); {
-		case errors.Is(r.Err, rpctypes.ErrPermissionDenied) && n > 1:
-		case r.Err == nil && !r.Value.Succeeded:
+
+		txn := &pb.TxnRequest{Compare: stillHeld, Success: puts}
+		result := h.Etcd.CommitAlone(h.Etcd.Within(h.lost), txn)
+		if errors.Is(result.Err, rpctypes.ErrPermissionDenied) && numKeys > 1 {
+			continue
+		}
+
+		switch {
+		case result.Err == nil && !result.Value.Succeeded:
 			return exit.Failure{Status: exit.Lost, Text: "the lock was lost"}
-		case r.Err != nil && h.lost.Err() != nil:
-			return locker.ErrNoAnswer
+		case result.Err != nil && h.lost.Err() != nil:
+			return locker.ErrNoAnswer // losing the lock canceled the request before etcd responded
 		default:
-			return r.Err
+			return result.Err
 		}
 	}
 }
 
 // readJob reads the job's record, and rejects a tick that is too far in the future.
-func (h *held) readJob(ctx context.Context, o Options) (last job.Job, err error) {
-	last, err = state.Job(ctx, h.Conn, o.names[0])
-	if err == nil && time.Until(last.Tick) > keys.MaxAhead {
-		err = exit.Failure{Status: exit.Other, Text: fmt.Sprintf("%s already ran for tick %s, which is more than an hour ahead of this host's clock; "+
-			"if this clock is correct, the tick came from a wrong clock; to let the job run again: %s", show.Text(o.names[0]), job.ShowTick(last.Tick), h.resetCommand(o.names[0]))}
+func (h *held) readJob(ctx context.Context, o Options) (job.Job, error) {
+	name := o.names[0]
+	record, err := state.Job(ctx, h.Conn, name)
+	if err != nil {
+		return record, err
 	}
-	return last, err
+
+	if time.Until(record.Tick) > keys.MaxAhead {
+		text := fmt.Sprintf("%s already ran for tick %s, "+
+			"which is more than an hour ahead of this host's clock; "+
+			"if this clock is correct, the tick came from a wrong clock; to let the job run again: %s",
+			show.Text(name), job.ShowTick(record.Tick), h.resetCommand(name))
+		return record, exit.Failure{Status: exit.Other, Text: text}
+	}
+	return record, nil
 }
 
 // resetCommand returns the command line that deletes a job's record.

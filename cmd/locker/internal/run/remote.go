@@ -33,14 +33,18 @@ var (
 // locally. Only unmistakable cases count, because "docker registry" is a fine pair of locks.
 func remoteProgram(names []string) string {
 	for i, name := range names {
-		pattern, args := remotePrograms[path.Base(name)], names[i+1:]
-		switch {
-		case pattern == nil || len(args) == 0:
-		case strings.Contains(name, "/"):
+		pattern := remotePrograms[path.Base(name)]
+		args := names[i+1:]
+		if pattern == nil || len(args) == 0 {
+			continue
+		}
+
+		// A program's path is unmistakable by itself, but a bare name needs the right arguments.
+		if strings.Contains(name, "/") {
 			if isProgramPath(name) {
 				return name
 			}
-		case pattern.MatchString(strings.Join(args, " ")):
+		} else if pattern.MatchString(strings.Join(args, " ")) {
 			return name
 		}
 	}
@@ -49,9 +53,14 @@ func remoteProgram(names []string) string {
 
 // isProgramPath distinguishes a path such as /usr/bin/ssh from a lock name such as /services/ssh.
 func isProgramPath(name string) bool {
-	if slices.Contains([]string{"bin", "sbin", ".", ".."}, path.Base(path.Dir(name))) {
+	dir := path.Base(path.Dir(name))
+	if slices.Contains([]string{"bin", "sbin", ".", ".."}, dir) {
 		return true
 	}
-	_, err := exec.LookPath(name)
-	return err == nil && (path.IsAbs(name) || strings.HasPrefix(name, "./") || strings.HasPrefix(name, "../"))
+
+	// In any other directory, the program must exist, and the name must be written like a path.
+	if _, err := exec.LookPath(name); err != nil {
+		return false
+	}
+	return path.IsAbs(name) || strings.HasPrefix(name, "./") || strings.HasPrefix(name, "../")
 }

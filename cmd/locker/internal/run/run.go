@@ -33,42 +33,62 @@ func Run(settings *connect.Settings, o Options, args []string) error {
 func stopScriptOnInterrupt(f func() error) error {
 	interrupts := make(chan os.Signal, 1)
 	exit.Notify(interrupts, unix.SIGINT)
+
 	err := f()
-	if s := exit.BySignal(0); errors.As(err, &s) && s == exit.BySignal(unix.SIGINT) && terminal.ForegroundOf(terminal.Controlling()) == unix.Getpgrp() && !signal.Ignored(unix.SIGINT) {
-		terminal.ExitByInterrupt(len(interrupts) > 0)
+	var bySignal exit.BySignal
+	if !errors.As(err, &bySignal) || bySignal != exit.BySignal(unix.SIGINT) {
+		return err
+	}
+
+	// In the background, the signal cannot have come from Ctrl-C. If SIGINT was ignored at startup,
+	// it stays ignored.
+	inForeground := terminal.ForegroundOf(terminal.Controlling()) == unix.Getpgrp()
+	if inForeground && !signal.Ignored(unix.SIGINT) {
+		received := len(interrupts) > 0
+		terminal.ExitByInterrupt(received)
 	}
 	return err
 }
 
+// runWithSignals acquires the locks, runs the command and releases the locks. It catches signals
+// throughout, so that they don't leave the locks held.
 func runWithSignals(settings *connect.Settings, o Options, args []string) error {
 	if err := o.complete(args, proc.Name(os.Getpid())); err != nil {
 		return err
 	}
-	if _, err := guard.Executable(o.argv[0]); err != nil { // fail without waiting for the locks
+
+	// If the command cannot start, fail without waiting for the locks.
+	if _, err := guard.Executable(o.argv[0]); err != nil {
 		signal.Reset(unix.SIGINT) // there is nothing to clean up
 		reportUnstartable(settings, o)
 		return guard.NotRun(err)
 	}
+
 	signals := catchSignals()
-	began := false
+	started := false
 	defer func() {
-		if !began {
+		if !started {
 			reportEmptied()
 		}
 	}()
+
 	held, err := acquire(settings, o, signals)
 	if err != nil {
 		return err
 	}
+
+	// These signals are meant for the command. Catching them earlier would interrupt the wait.
 	exit.Notify(signals, unix.SIGUSR1, unix.SIGUSR2, unix.SIGCONT, unix.SIGTSTP)
 	err = held.runOnce(o, func() error {
-		began = true
+		started = true
 		return held.runCommand(o, signals)
 	})
+
 	held.failed = exit.HasMessage(err)
-	held.hurry = held.hurry || exit.StatusOf(err) > exit.Signal
-	if lost := held.releaseAll(); lost != nil && !held.failed {
-		err = lost
+	held.hurryIfSignaled(err)
+	lost := held.releaseAll()
+	if lost != nil && !held.failed {
+		return lost // replaces the command's exit status, but not an earlier error message
 	}
 	return err
 }
@@ -77,7 +97,8 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 // run NAME -- pg_dump >db.sql`, the shell truncates the file before this program starts.
 func reportEmptied() {
 	if file := proc.Emptied(); file != "" {
-		show.Notice("the command did not run, but the shell's redirection already truncated %s; to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'", file)
+		show.Notice("the command did not run, but the shell's redirection already truncated %s; "+
+			"to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'", file)
 	}
 }
 
@@ -89,44 +110,60 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 	if err != nil {
 		return err
 	}
-	defer g.Stop()
-	ticks := time.NewTicker(guard.Interval)
-	defer ticks.Stop()
-	var over <-chan time.Time // fires when the grace period is over
+	defer g.Stop() // kills the command if it is still running
+
+	ticker := time.NewTicker(guard.Interval)
+	defer ticker.Stop()
+
+	var terminated error           // why the command was sent SIGTERM
+	var graceOver <-chan time.Time // nil until then
 	for {
-		if err == nil { // after an error, the guard keeps its last deadline
-			var left time.Duration
-			if left, err = h.extendDeadline(o, g); err != nil {
-				err = fmt.Errorf("%s was terminated%s: %w", o.argv[0], o.sshWarning(), err)
-				over = time.After(left)
+		// After SIGTERM, the guard keeps its last deadline even if etcd recovers.
+		if terminated == nil {
+			left, err := h.extendDeadline(o, g)
+			if err != nil {
+				terminated = fmt.Errorf("%s was terminated%s: %w", o.argv[0], o.sshWarning(), err)
+				graceOver = time.After(left)
 			}
 		}
-		passed := signals
+
 		// Hold back signals until the first order has let the command start.
+		toForward := signals
 		if g.Deadline == 0 {
-			passed = nil
+			toForward = nil
 		}
+
 		select {
 		case <-g.Exited:
-			if err == nil {
-				err = h.outcome(o, g)
+			if terminated != nil {
+				return terminated
 			}
-			return err
-		case <-ticks.C:
-		case s := <-passed:
-			// Ctrl-Z reached this process group, because the command isn't in the foreground.
-			if s == unix.SIGTSTP {
-				go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended)
-				unix.Kill(0, unix.SIGCONT) // resume the rest of the group, such as a pager
-				continue
-			}
-			g.Pass(s.(syscall.Signal))
-			h.hurry = h.hurry || exit.Urgent(s, true)
-		case <-over:
-			return err
+			return h.outcome(o, g)
+		case <-ticker.C:
+			// It is time to extend the deadline again.
+		case s := <-toForward:
+			h.forwardSignal(g, s)
+		case <-graceOver:
+			return terminated
 		case <-h.lost.Done():
 			return fmt.Errorf("%s was killed%s: %w", o.argv[0], o.sshWarning(), context.Cause(h.lost))
 		}
+	}
+}
+
+// forwardSignal passes a signal on to the running command, unless it would suspend the command.
+func (h *held) forwardSignal(g *guard.Process, s os.Signal) {
+	if s == unix.SIGTSTP {
+		// Ctrl-Z reached this process group, because the command isn't in the foreground.
+		// Don't block, because terminal output may be stopped too.
+		go fmt.Fprintln(os.Stderr, terminal.CannotBeSuspended)
+		unix.Kill(0, unix.SIGCONT) // resume the rest of the group, such as a pager
+		return
+	}
+
+	g.Pass(s.(syscall.Signal))
+	if exit.Urgent(s, true /* running */) {
+		h.hurry = true
 	}
 }
 
@@ -149,43 +186,53 @@ func (o *Options) sshWarning() string {
 	return " (the remote command may still be running; use ssh -tt to prevent this)"
 }
 
-// reportSignal prints a message if a signal terminated the command, and returns err unchanged. It
-// prints nothing if this program forwarded a request to exit, or if the signal is a routine way to
-// stop a command.
+// reportSignal prints a message if a signal terminated the command unexpectedly. It returns err
+// unchanged.
 func (h *held) reportSignal(command string, err error) error {
-	ended := exit.BySignal(0)
-	if !errors.As(err, &ended) || h.hurry || slices.Contains([]syscall.Signal{unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGPIPE}, syscall.Signal(ended)) {
+	var bySignal exit.BySignal
+	if !errors.As(err, &bySignal) {
 		return err
 	}
-	why := ""
-	if ended == exit.BySignal(unix.SIGKILL) {
-		why = ", possibly from the out-of-memory (OOM) killer"
+	if h.hurry {
+		return err // this program forwarded a request to exit
 	}
-	show.Notice("%s was terminated by %s%s", command, unix.SignalName(syscall.Signal(ended)), why)
+
+	sig := syscall.Signal(bySignal)
+	hint := ""
+	switch sig {
+	case unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGPIPE:
+		return err // routine ways to stop a command
+	case unix.SIGKILL:
+		hint = ", possibly from the out-of-memory (OOM) killer"
+	}
+	show.Notice("%s was terminated by %s%s", command, unix.SignalName(sig), hint)
 	return err
 }
 
 // extendDeadline extends the guard's deadline, provided that the locks will be held for longer than
 // the grace period. The first deadline lets the command start.
 //
-// If too little time is left, a command that hasn't started waits for the next keepalive. A running
-// command is sent SIGTERM: err is the reason, and left is how long the command has to exit.
+// If too little time is left, a running command is sent SIGTERM: err is the reason, and left is how
+// long the command has to exit.
 func (h *held) extendDeadline(o Options, g *guard.Process) (left time.Duration, err error) {
 	// Read the clock first, so that a process pause between the two calls makes the deadline too
 	// early rather than too late.
-	deadline := proc.Clock() + h.remaining()
+	now := proc.Clock()
+	deadline := now + h.remaining()
+
 	left = deadline - proc.Clock()
 	if left > time.Duration(o.grace) {
 		g.Extend(deadline)
 		return left, nil
 	}
-	if g.Deadline != 0 {
-		g.Terminate()
-		text := "the lease was not renewed in time"
-		if cause := h.Locks.Stats().Err; cause != nil {
-			text += ": " + cause.Error()
-		}
-		err = exit.Failure{Status: exit.Lost, Text: text}
+	if g.Deadline == 0 {
+		return left, nil // the command hasn't started, so it can wait for the next keepalive
 	}
-	return left, err
+
+	g.Terminate()
+	text := "the lease was not renewed in time"
+	if cause := h.Locks.Stats().Err; cause != nil {
+		text += ": " + cause.Error()
+	}
+	return left, exit.Failure{Status: exit.Lost, Text: text}
 }

@@ -1,7 +1,6 @@
 package run
 
 import (
-	"cmp"
 	"context"
 	"os"
 	"os/signal"
@@ -36,8 +35,13 @@ func interruptible(signals <-chan os.Signal, f func(context.Context) error) erro
 		case <-ctx.Done():
 		}
 	})
+
 	err := f(ctx)
 	cancel(nil)
 	listening.Wait()
-	return cmp.Or(received, err)
+
+	if received != nil {
+		return received
+	}
+	return err
 }

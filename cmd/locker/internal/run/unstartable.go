@@ -18,33 +18,51 @@ import (
 // needs the record, so it gets one attempt and errors are ignored.
 func reportUnstartable(settings *connect.Settings, o Options) {
 	if o.tick.IsZero() {
+		return // not a job
+	}
+
+	c, err := settings.Connect(context.Background(), connect.ReadTTL)
+	if err != nil {
 		return
 	}
-	if c, err := settings.Connect(context.Background(), connect.ReadTTL); err == nil {
-		defer c.Close()
-		recordUnstartable(c, o)
-	}
+	defer c.Close()
+	recordUnstartable(c, o)
 }
 
 // recordUnstartable records the failure, unless the tick is already complete. It doesn't acquire
 // the lock, because a host that can run the job would skip it if it found the lock held.
 func recordUnstartable(c *connect.Conn, o Options) error {
 	name := o.names[0]
-	done, cancel := context.WithCancel(context.Background())
-	cancel() // LockWait then only validates the name
-	if err := c.Locks.LockWait(done, name, o.value, nil).Err; errors.Is(err, locker.ErrInvalidName) {
+
+	// With a canceled context, LockWait only validates the name.
+	canceled, cancel := context.WithCancel(context.Background())
+	cancel()
+	report := c.Locks.LockWait(canceled, name, o.value, nil)
+	if errors.Is(report.Err, locker.ErrInvalidName) {
+		return report.Err
+	}
+
+	stored, err := state.JobKeys(context.Background(), c, name)
+	if err != nil {
 		return err
 	}
-	k, err := state.JobKeys(context.Background(), c, name)
-	j, ok := job.Parse(name, k.KVs)
-	if err != nil || !ok || o.isComplete(j) {
-		return err
+	record, ok := job.Parse(name, stored.KVs)
+	if !ok {
+		return nil // the tick key belongs to another program
 	}
+	if o.isComplete(record) {
+		return nil
+	}
+
 	// The lock's holder may record a success at any time, which this write must not replace.
 	var unchanged []*pb.Compare
 	for _, key := range keys.OfJob(name) {
-		unchanged = append(unchanged, keys.Unchanged(key, keys.OrZero(k.KVs[key]).ModRevision))
+		revision := keys.OrZero(stored.KVs[key]).ModRevision
+		unchanged = append(unchanged, keys.Unchanged(key, revision))
 	}
-	failure := j.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
-	return c.Etcd.CommitAlone(c.Etcd.Within(context.Background()), &pb.TxnRequest{Compare: unchanged, Success: failure.Puts(name, keys.RecordKeys)}).Err
+
+	failure := record.Fail(keys.Attempt{Tick: o.tick, Ended: time.Now(), Outcome: keys.Failed})
+	limit := c.Etcd.Within(context.Background())
+	txn := &pb.TxnRequest{Compare: unchanged, Success: failure.Puts(name, keys.RecordKeys)}
+	return c.Etcd.CommitAlone(limit, txn).Err
 }
