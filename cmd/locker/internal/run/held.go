@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net/url"
 	"os"
 	"slices"
 	"strings"
@@ -31,16 +30,6 @@ type held struct {
 	hurry          bool             // a signal killed the command or asked this program to exit
 	cleanupExpired chan struct{}    // closed cleanupTimeout after runCleanup first sees hurry
 	failed         bool             // the run has failed with an error that will be printed
-}
-
-// heldVariable lists the locks, slots, and read and write locks that a command's callers hold, as
-// TOKEN:KEY entries with URL-escaped keys. A nested `locker run` uses it to detect that waiting
-// would deadlock.
-const heldVariable = "LOCKER_HELD"
-
-// heldEntry formats one entry of [heldVariable].
-func heldEntry(token int64, key string) string {
-	return fmt.Sprintf("%d:%s", token, url.QueryEscape(key))
 }
 
 // environment returns the command's environment.
