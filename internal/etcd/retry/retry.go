@@ -77,20 +77,20 @@ func Do[T any](limit Limit, s *Sender, send func(context.Context, *member.Route)
 			// Keep only the text, so that Classify doesn't judge this request by another's error.
 			r.lastErr = errors.New(other.Error())
 		}
-		r.finish(*new(T), failure.After(context.Cause(ctx), r.lastErr))
+		r.finishLocked(*new(T), failure.After(context.Cause(ctx), r.lastErr))
 	}
 	r.mu.Unlock()
-	r.others.Wait()
+	r.resendTasks.Wait()
 	return *r.result
 }
 
 // A request is the state of one call to [Do].
 type request[T any] struct {
 	*Sender
-	ctx    context.Context // done when the request is finished or its limit is reached
-	cancel context.CancelFunc
-	send   func(context.Context, *member.Route) (T, error)
-	others sync.WaitGroup // one goroutine for each resend
+	ctx         context.Context // done when the request is finished or its limit is reached
+	cancel      context.CancelFunc
+	send        func(context.Context, *member.Route) (T, error)
+	resendTasks sync.WaitGroup // one goroutine for each resend
 
 	mu          sync.Mutex // guards the fields below
 	pending     int        // attempts that are in flight or whose outcome is unknown
@@ -183,14 +183,14 @@ func (r *request[T]) settle(on *member.Route, value T, err error) (retry bool) {
 	case err == nil:
 		r.Members.Responded()
 		r.pending--
-		r.finish(value, nil)
+		r.finishLocked(value, nil)
 	case r.ctx.Err() == nil:
 		class := failure.Classify(err)
 		if class.NotApplied && on != nil {
 			r.pending--
 		}
 		if retry = class.Transient && !errors.Is(err, failure.ErrTooLate); !retry { // a retry would be just as late
-			r.finish(value, err)
+			r.finishLocked(value, err)
 		} else if r.lastErr = err; on != nil {
 			r.tried = r.tried.With(on)
 			r.Members.Penalize(on)
@@ -224,12 +224,12 @@ func (r *request[T]) resend(earlier member.Message, backstop bool) {
 	r.tried, r.backstopped = r.tried.With(earlier.Route), r.backstopped || backstop
 	if r.ctx.Err() == nil {
 		r.Members.Resent()
-		r.others.Go(func() { r.run(earlier.Resends + 1) })
+		r.resendTasks.Go(func() { r.run(earlier.Resends + 1) })
 	}
 }
 
-// finish sets the result and cancels the remaining attempts. The caller must hold r.mu.
-func (r *request[T]) finish(value T, err error) {
+// finishLocked sets the result and cancels the remaining attempts. The caller must hold r.mu.
+func (r *request[T]) finishLocked(value T, err error) {
 	r.result = &Result[T]{Value: value, Err: err, Pending: r.pending > 0}
 	r.cancel()
 }
