@@ -44,7 +44,7 @@ func (d *pauseDetector) start() {
 
 // check notes that the process is running, and lets every other runnable goroutine have its turn.
 func (d *pauseDetector) check() {
-	d.last()
+	d.lastPause()
 	d.mu.Lock()
 	if d.timer != nil {
 		d.timer.Reset(pauseCheckInterval)
@@ -73,9 +73,9 @@ func (d *pauseDetector) stop() {
 	d.timer = nil
 }
 
-// last records that the process is running now, and returns when the most recent pause began and
+// lastPause records that the process is running now, and returns when the most recent pause began and
 // ended. That may be a pause that this call has just detected.
-func (d *pauseDetector) last() (began, ended time.Time) {
+func (d *pauseDetector) lastPause() (began, ended time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.timer != nil {
@@ -91,7 +91,7 @@ func (d *pauseDetector) last() (began, ended time.Time) {
 // RecentPause returns how long the process was paused, if it resumed so recently that a late
 // response doesn't indicate a fault. Otherwise it returns 0.
 func (c *Conn) RecentPause() time.Duration {
-	began, ended := c.pauses.last()
+	began, ended := c.pauses.lastPause()
 	if time.Since(ended) >= pauseRecovery {
 		return 0
 	}
@@ -111,7 +111,7 @@ func (c *Conn) Extension(limit retry.Limit) time.Duration {
 // The result is not positive if there was no recent pause. A pause that began after the deadline
 // doesn't count, so that repeated pauses can't extend a call indefinitely.
 func (d *pauseDetector) extension(deadline time.Time) time.Duration {
-	began, ended := d.last()
+	began, ended := d.lastPause()
 	if began.After(deadline) {
 		return 0
 	}
