@@ -49,7 +49,7 @@ func (c *Committer) mergeLimit(n int) int {
 	switch {
 	case c.eager:
 		return maxMerged
-	case n >= largeGroup && c.run.Load() >= longRun:
+	case n >= largeGroup && c.runLength.Load() >= longRun:
 		return min(n, maxMerged)
 	}
 	return 0
@@ -60,9 +60,9 @@ func (c *Committer) mergeLimit(n int) int {
 // another goroutine, even after the caller has given up.
 type Reads = func() []*pb.RequestOp
 
-// complete gives t the else branch that the reads function builds. It leaves t unchanged if that
+// withElseBranch gives t the else branch that the reads function builds. It leaves t unchanged if that
 // function is nil or t already has an else branch.
-func complete(t *pb.TxnRequest, reads Reads) *pb.TxnRequest {
+func withElseBranch(t *pb.TxnRequest, reads Reads) *pb.TxnRequest {
 	if reads != nil && t.Failure == nil {
 		t.Failure = reads()
 	}
@@ -110,7 +110,7 @@ func (p *pendingTxn) size() int { return max(len(p.txn.Compare), len(p.txn.Succe
 // operations.
 func (ops part) txn() *pb.TxnRequest {
 	if len(ops) == 1 {
-		return complete(ops[0].txn, ops[0].reads)
+		return withElseBranch(ops[0].txn, ops[0].reads)
 	}
 	t := &pb.TxnRequest{Compare: make([]*pb.Compare, 0, maxMerged), Success: make([]*pb.RequestOp, 0, len(ops))}
 	for _, p := range ops {

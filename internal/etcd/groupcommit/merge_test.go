@@ -200,7 +200,7 @@ func TestMerge_ErrorReachesOnlyItsCaller(t *testing.T) {
 func TestPartition_FitsEtcdsLimit(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	var busy Committer
-	busy.run.Store(longRun)
+	busy.runLength.Store(longRun)
 	for n := range MaxOps + 1 {
 		for least := 1; least <= 3; least++ {
 			var group []*pendingTxn
