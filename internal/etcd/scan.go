@@ -47,14 +47,14 @@ const readLanes = 4
 // to the whole scan. Otherwise it applies to each request.
 func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) ([]*mvccpb.KeyValue, error) {
 	var found []*mvccpb.KeyValue
-	s, end := scan{client: c, ctx: ctx, need: need, first: c.Within(ctx)}, watch.PrefixEnd(prefix)
+	s, end := scan{client: c, ctx: ctx, need: need, onePageLimit: c.Within(ctx)}, watch.PrefixEnd(prefix)
 	p, err := s.list([]byte(cmp.Or(prefix, "\x00")), end, firstPage)
 	for size := int64(10 * firstPage); err == nil; size = min(10*size, maxPage) {
 		var next page
 		var nextErr error
 		var listing sync.WaitGroup
 		if p.more { // list the next page while this one is fetched
-			s.large = true
+			s.multiPage = true
 			listing.Go(func() { next, nextErr = s.list(p.end, end, size) })
 		}
 		kvs, fetchErr := s.fetch(p)
@@ -82,11 +82,11 @@ type page struct {
 
 // A scan is the state of one call to [Client.Scan].
 type scan struct {
-	client *Client
-	ctx    context.Context
-	need   func(key string) Need
-	first  Limit // shared by all requests if there is only one page
-	large  bool  // there is more than one page
+	client       *Client
+	ctx          context.Context
+	need         func(key string) Need
+	onePageLimit Limit // shared by all requests if there is only one page
+	multiPage    bool  // there is more than one page
 
 	expectUnleased bool // the previous page had no needed key with a lease
 }
@@ -94,15 +94,15 @@ type scan struct {
 func hasLease(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 }
 
 func (s scan) limit() Limit {
-	if !s.large {
-		return s.first
+	if !s.multiPage {
+		return s.onePageLimit
 	}
 	return s.client.Within(s.ctx)
 }
 
 // list returns the first page of the keys in [from, end).
 func (s scan) list(from, end []byte, size int64) (page, error) {
-	r := s.client.CommitAlone(s.limit(), reading(&pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}))
+	r := s.client.CommitAlone(s.limit(), readTxn(&pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}))
 	if r.Err != nil {
 		return page{}, r.Err
 	}
@@ -130,7 +130,7 @@ func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 	ranges, guessed := s.ranges(p, !slices.ContainsFunc(p.keys, hasLease))
 	if guessed {
 		p.from, p.end = ranges[0].Key, ranges[len(ranges)-1].RangeEnd
-		t := reading(&pb.RangeRequest{Key: p.from, RangeEnd: p.end, KeysOnly: true, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_ASCEND})
+		t := readTxn(&pb.RangeRequest{Key: p.from, RangeEnd: p.end, KeysOnly: true, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_ASCEND})
 		allLeases := func(result pb.Compare_CompareResult) []*pb.Compare { // compares lease IDs with 0
 			return []*pb.Compare{{Key: p.from, RangeEnd: p.end, Target: pb.Compare_LEASE, Result: result, TargetUnion: &pb.Compare_Lease{}}}
 		}
@@ -138,7 +138,7 @@ func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 		case s.expectUnleased:
 			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_EQUAL), Failure: t.Success}
 		case len(ranges) == 1:
-			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_NOT_EQUAL), Success: reading(ranges[0]).Success, Failure: t.Success}
+			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_NOT_EQUAL), Success: readTxn(ranges[0]).Success, Failure: t.Success}
 		}
 		r := s.client.CommitAlone(s.limit(), t)
 		if r.Err != nil {
@@ -210,7 +210,7 @@ func (c *Client) readRanges(limit func() Limit, ranges []*pb.RangeRequest) ([]*m
 
 // readBatch reads ranges in one transaction, or in halves if etcd has a low --max-txn-ops.
 func (c *Client) readBatch(limit func() Limit, ranges []*pb.RangeRequest) (kvs []*mvccpb.KeyValue, err error) {
-	r := c.CommitAlone(limit(), reading(ranges...))
+	r := c.CommitAlone(limit(), readTxn(ranges...))
 	if half := len(ranges) / 2; half > 0 && errors.Is(r.Err, rpctypes.ErrTooManyOps) {
 		if kvs, err = c.readBatch(limit, ranges[:half]); err != nil {
 			return nil, err
