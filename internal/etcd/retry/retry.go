@@ -228,7 +228,7 @@ func (r *request[T]) resend(earlier member.Message, backstop bool) {
 	}
 }
 
-// finishLocked sets the result and cancels the remaining attempts. The caller must hold r.mu.
+// finishLocked sets the result and cancels the remaining attempts.
 func (r *request[T]) finishLocked(value T, err error) {
 	r.result = &Result[T]{Value: value, Err: err, Pending: r.pending > 0}
 	r.cancel()
