@@ -111,7 +111,7 @@ func keyReadBy(t *pb.TxnRequest) []byte {
 		return t.Compare[0].Key
 	case len(t.GetSuccess()) == 0:
 		return nil
-	case t.Success[0].GetRequestTxn() != nil:
+	case t.Success[0].GetRequestTxn() != nil: // nested, as in a group commit
 		return keyReadBy(t.Success[0].GetRequestTxn())
 	}
 	return t.Success[0].GetRequestRange().GetKey()

@@ -73,8 +73,8 @@ func (d *pauseDetector) stop() {
 	d.timer = nil
 }
 
-// lastPause records that the process is running now, and returns when the most recent pause began and
-// ended. That may be a pause that this call has just detected.
+// lastPause records that the process is running now, and returns when the most recent pause began
+// and ended. That may be a pause that this call has just detected.
 func (d *pauseDetector) lastPause() (began, ended time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
