@@ -60,8 +60,8 @@ func (c *Committer) mergeLimit(n int) int {
 // another goroutine, even after the caller has given up.
 type Reads = func() []*pb.RequestOp
 
-// withElseBranch gives t the else branch that the reads function builds. It leaves t unchanged if that
-// function is nil or t already has an else branch.
+// withElseBranch gives t the else branch that the reads function builds. It leaves t unchanged if
+// that function is nil or t already has an else branch.
 func withElseBranch(t *pb.TxnRequest, reads Reads) *pb.TxnRequest {
 	if reads != nil && t.Failure == nil {
 		t.Failure = reads()
