@@ -93,6 +93,7 @@ type scan struct {
 
 func hasLease(kv *mvccpb.KeyValue) bool { return kv.Lease != 0 }
 
+// limit returns the Limit for the scan's next request.
 func (s scan) limit() Limit {
 	if !s.multiPage {
 		return s.onePageLimit
