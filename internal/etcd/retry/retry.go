@@ -67,19 +67,13 @@ type Result[T any] struct {
 func Do[T any](limit Limit, s *Sender, send func(context.Context, *member.Route) (T, error)) Result[T] {
 	ctx, cancel := limit.Context()
 	defer cancel()
+
 	r := &request[T]{Sender: s, ctx: ctx, cancel: cancel, send: send}
 	r.run(0)
 
+	// A resend may still be in flight. Whichever attempt finishes the request cancels ctx.
 	<-ctx.Done()
-	r.mu.Lock()
-	if r.result == nil {
-		if other := s.Members.LastErr(); r.lastErr == nil && other != nil {
-			// Keep only the text, so that Classify doesn't judge this request by another's error.
-			r.lastErr = errors.New(other.Error())
-		}
-		r.finishLocked(*new(T), failure.After(context.Cause(ctx), r.lastErr))
-	}
-	r.mu.Unlock()
+	r.failIfUnfinished()
 	r.resendTasks.Wait()
 	return *r.result
 }
@@ -103,22 +97,31 @@ type request[T any] struct {
 
 // run sends the request, and retries it until it is finished or has been resent. resends is how
 // many times the request has been resent before this call.
-//
-// Once the backoff has reached its maximum, attempts no longer require an etcd leader. The whole
-// cluster then probably has none, and it is cheaper to wait inside etcd than to poll.
 func (r *request[T]) run(resends int) {
-	for backoff := failure.MinBackoff; r.ctx.Err() == nil; backoff = min(2*backoff, failure.MaxBackoff) {
+	backoff := failure.MinBackoff
+	for r.ctx.Err() == nil {
 		var value T
 		var resent bool
 		m, err := r.begin(resends)
 		if err == nil {
 			first := resends == 0 && backoff == failure.MinBackoff
-			value, resent, err = r.attempt(m, first, backoff < failure.MaxBackoff)
+
+			// Once the backoff has reached its maximum, the whole cluster probably has no etcd
+			// leader, and it is cheaper to wait inside etcd than to poll.
+			requireLeader := backoff < failure.MaxBackoff
+			value, resent, err = r.attempt(m, first, requireLeader)
 		}
-		if retry := r.settle(m.Route, value, err); !retry || resent {
+
+		retry := r.settle(m.Route, value, err)
+		if !retry {
 			return
 		}
+		if resent {
+			return // the resend's goroutine has taken over the retries
+		}
+
 		failure.BackOff(r.ctx, err, backoff)
+		backoff = min(2*backoff, failure.MaxBackoff)
 	}
 }
 
@@ -130,78 +133,130 @@ func (r *request[T]) begin(resends int) (member.Message, error) {
 			return member.Message{}, err
 		}
 	}
+
 	r.mu.Lock()
 	tried := r.tried
 	r.mu.Unlock()
-	on, err := r.Members.Pick(r.ctx, r.Kind, tried)
+	route, pickErr := r.Members.Pick(r.ctx, r.Kind, tried) // may block, so r.mu must not be held
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if err = cmp.Or(err, r.ctx.Err()); err != nil {
+
+	// No attempt may start once the request is finished, because Result.Pending would miss it.
+	if err := cmp.Or(pickErr, r.ctx.Err()); err != nil {
 		return member.Message{}, err
 	}
 	r.pending++
+
 	now := time.Now()
 	deadline, _ := r.ctx.Deadline()
-	return member.Message{Kind: r.Kind, Route: on, Sent: now, Limit: cmp.Or(r.Urgency, deadline.Sub(now)), Resends: resends, Backstopped: r.backstopped}, nil
+	limit := deadline.Sub(now)
+	if r.Urgency != 0 {
+		limit = r.Urgency
+	}
+	return member.Message{
+		Kind:        r.Kind,
+		Route:       route,
+		Sent:        now,
+		Limit:       limit,
+		Resends:     resends,
+		Backstopped: r.backstopped,
+	}, nil
 }
 
 // attempt sends the request once. It also reports whether the request has been resent meanwhile.
+// first is true if this is neither a retry nor a resend. requireLeader allows the attempt to ask a
+// member without an etcd leader to reject it.
 func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value T, resent bool, err error) {
-	members, ctx := r.Members, r.ctx
+	members := r.Members
 	members.Sent()
-	delay := members.Delay()
+	delay := members.Delay() // Learn needs the estimate from before the request
 	watchdog := members.Expect(m, func(backstop bool) { r.resend(m, backstop) })
-	if requireLeader && (!first || watchdog.Overdue >= requireLeaderAfter) {
+
+	// A first attempt that is soon overdue relies on the probes to detect a missing etcd leader.
+	ctx := r.ctx
+	reliesOnProbes := first && watchdog.Overdue < requireLeaderAfter
+	if requireLeader && !reliesOnProbes {
 		ctx = clientv3.WithRequireLeader(ctx)
 	}
 	value, err = r.send(ctx, m.Route)
-	if took := time.Since(m.Sent); err == nil && !m.Kind.IsLogin() {
+
+	// A login is much slower than other requests, so it would distort the latency estimates.
+	took := time.Since(m.Sent)
+	if err == nil && !m.Kind.IsLogin() {
 		members.Learn(took, delay)
 		members.Measure(m.Route, took)
 	}
-	return value, watchdog.Stop(), err
+
+	resent = watchdog.Stop()
+	return value, resent, err
 }
 
 // settle records the outcome of an attempt, and reports whether it calls for a retry. The route is
 // nil if the attempt wasn't sent.
-func (r *request[T]) settle(on *member.Route, value T, err error) (retry bool) {
+func (r *request[T]) settle(route *member.Route, value T, err error) (retry bool) {
+	// If the client has become unusable, adding the reason to the error ends the request.
 	if err != nil && r.Usable != nil {
 		if reason := r.Usable(); reason != nil && !errors.Is(err, reason) {
 			err = fmt.Errorf("%w: %w", reason, err)
 		}
 	}
-	if on != nil && failure.NotEtcd(err) {
-		if othersRemain := r.ruleOut(on); othersRemain {
+
+	// An endpoint that isn't etcd is a permanent error only if no other endpoint is left to try.
+	if route != nil && failure.NotEtcd(err) {
+		othersRemain := r.ruleOut(route)
+		if othersRemain {
 			err = failure.Retryable(err, nil)
 		}
 	}
 
-	r.mu.Lock()
-	switch {
-	case r.result != nil:
-	case err == nil:
-		r.Members.Responded()
-		r.pending--
-		r.finishLocked(value, nil)
-	case r.ctx.Err() == nil:
-		class := failure.Classify(err)
-		if class.NotApplied && on != nil {
-			r.pending--
-		}
-		if retry = class.Transient && !errors.Is(err, failure.ErrTooLate); !retry { // a retry would be just as late
-			r.finishLocked(value, err)
-		} else if r.lastErr = err; on != nil {
-			r.tried = r.tried.With(on)
-			r.Members.Penalize(on)
-		}
-	}
-	r.mu.Unlock()
+	retry = r.record(route, value, err)
 	if retry {
 		r.Members.Failed(err)
 		r.Members.Recover(err)
 	}
 	return retry
+}
+
+// record updates the request with the outcome of an attempt, and reports whether to retry. The
+// route is nil if the attempt wasn't sent.
+func (r *request[T]) record(route *member.Route, value T, err error) (retry bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.result != nil {
+		return false // the request is already finished
+	}
+	if err == nil {
+		r.Members.Responded()
+		r.pending--
+		r.finishLocked(value, nil)
+		return false
+	}
+	if r.ctx.Err() != nil {
+		return false // Do reports the limit, and the attempt stays pending
+	}
+
+	// A failed attempt stays pending unless etcd definitely did not apply it.
+	sent := route != nil
+	class := failure.Classify(err)
+	if sent && class.NotApplied {
+		r.pending--
+	}
+
+	// After ErrTooLate, a retry would be just as late.
+	if !class.Transient || errors.Is(err, failure.ErrTooLate) {
+		r.finishLocked(value, err)
+		return false
+	}
+
+	r.lastErr = err
+	if sent {
+		// Steer the retry, and other requests, toward another member.
+		r.tried = r.tried.With(route)
+		r.Members.Penalize(route)
+	}
+	return true
 }
 
 // ruleOut records that a route doesn't lead to etcd, and reports whether any other still might.
@@ -217,15 +272,44 @@ func (r *request[T]) ruleOut(route *member.Route) (othersRemain bool) {
 	return slices.ContainsFunc(routes, func(other *member.Route) bool { return !r.notEtcd[other] })
 }
 
-// resend sends the request again, and leaves the earlier attempt running.
+// resend sends the request again, and leaves the earlier attempt running. backstop reports that the
+// reason is package member's backstop, which applies only once to each request.
 func (r *request[T]) resend(earlier member.Message, backstop bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tried, r.backstopped = r.tried.With(earlier.Route), r.backstopped || backstop
-	if r.ctx.Err() == nil {
-		r.Members.Resent()
-		r.resendTasks.Go(func() { r.run(earlier.Resends + 1) })
+
+	r.tried = r.tried.With(earlier.Route)
+	if backstop {
+		r.backstopped = true
 	}
+	if r.ctx.Err() != nil {
+		return // the request is finished, or has reached its limit
+	}
+
+	r.Members.Resent()
+	r.resendTasks.Go(func() { r.run(earlier.Resends + 1) })
+}
+
+// failIfUnfinished is called once r.ctx is done. If no attempt has set the result, the limit was
+// reached, and it finishes the request with that error.
+func (r *request[T]) failIfUnfinished() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if r.result != nil {
+		return
+	}
+
+	// If no attempt has failed, another request's error may explain why etcd didn't respond. Keep
+	// only the text, so that Classify doesn't judge this request by another's error.
+	otherErr := r.Members.LastErr()
+	if r.lastErr == nil && otherErr != nil {
+		r.lastErr = errors.New(otherErr.Error())
+	}
+
+	var zero T
+	err := failure.After(context.Cause(r.ctx), r.lastErr)
+	r.finishLocked(zero, err)
 }
 
 // finishLocked sets the result and cancels the remaining attempts.
