@@ -1,7 +1,6 @@
 package request
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -27,11 +26,11 @@ type Member struct {
 
 // Member returns the best member for a stream, after a login if one is needed.
 func (c *Conn) Member(ctx context.Context, tried member.Tried) (Member, error) {
-	if _, err := c.session.Await(ctx); err != nil {
+	if err := c.awaitLogin(ctx); err != nil {
 		return Member{}, err
 	}
-	on, err := c.Pick(ctx, member.Request, tried)
-	return Member{conn: c, Route: on, tried: slices.Contains(tried, on)}, err
+	route, err := c.Pick(ctx, member.Request, tried)
+	return Member{conn: c, Route: route, tried: slices.Contains(tried, route)}, err
 }
 
 // noRecvLimit lifts gRPC's 4 MiB limit on responses, as clientv3 does for its own calls.
@@ -39,16 +38,24 @@ var noRecvLimit = grpc.MaxCallRecvMsgSize(math.MaxInt32)
 
 // Call sends a unary request with one of the methods of the member's Route. For a transaction, use
 // [Member.Txn] instead.
-func Call[Request, Response any](ctx context.Context, m Member, send func(context.Context, Request, ...grpc.CallOption) (Response, error),
-	r Request, opts ...grpc.CallOption) (resp Response, err error) {
+func Call[Request, Response any](
+	ctx context.Context,
+	m Member,
+	send func(context.Context, Request, ...grpc.CallOption) (Response, error),
+	req Request,
+	opts ...grpc.CallOption,
+) (resp Response, err error) {
 	token, err := m.conn.session.Await(ctx)
 	if err != nil {
 		return resp, err
 	}
+
+	// An auth token from the program's etcd client may be dead, which makes the request hang.
 	ctx, done := m.conn.session.Guard(ctx, token)
 	defer done()
 
-	resp, err = send(ctx, r, token.Attach(append(opts, noRecvLimit)...)...)
+	opts = append(opts, noRecvLimit)
+	resp, err = send(ctx, req, token.Attach(opts...)...)
 	return resp, m.conn.session.Check(token, m.Route, err)
 }
 
@@ -56,40 +63,25 @@ var errStaleRead = errors.New("etcd member returned stale data")
 
 // emptyTxn goes through Raft because it contains a nested transaction. It changes nothing, and
 // needs no permission on any key.
-var emptyTxn = &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}}}
+var emptyTxn = &pb.TxnRequest{
+	Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{}}}},
+}
 
 // Txn sends a transaction, and checks that its response can be trusted.
-//
-// The interceptor of a program's etcd client silently resends a transaction that a proxy has
-// canceled, although etcd may have applied it. The second response could then show the effect of
-// the first attempt, which the caller would not expect. So if any attempt fails with an unknown
-// outcome, Txn returns the first such error, even if a later attempt succeeds.
 func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, error) {
 	c := m.conn
-	var unknown error
-	attempted := grpc.OnFinish(func(err error) {
-		if err = failure.Error(err); unknown == nil && err != nil && !failure.Classify(err).NotApplied {
-			unknown = err
-		}
-	})
-	var throughRaft, needsQuorum bool // etcd sends everything but plain reads through Raft
-	for _, op := range slices.Concat(t.Success, t.Failure) {
-		throughRaft = throughRaft || op.GetRequestRange() == nil
-		needsQuorum = needsQuorum || !op.GetRequestRange().GetSerializable()
-	}
-	if c.readable.Load() == nil {
-		if key := keyReadBy(t); key != nil {
-			c.readable.Store(new(key))
-		}
-	}
+	throughRaft, needsQuorum := classifyTxn(t)
+	c.noteReadable(t)
+
 	sent := c.Now()
-	resp, err := Call(ctx, m, m.Route.KV.Txn, t, attempted)
-	if err = cmp.Or(unknown, err); err != nil {
+	resp, err := m.sendTxn(ctx, t)
+	if err != nil {
 		return nil, err
 	}
 	if throughRaft {
 		return resp, c.ObserveQuorum(sent, resp.Header)
 	}
+
 	// ErrStaleLeader is ignored here, because the revision shows whether a read is stale.
 	if err := c.Observe(resp.Header); errors.Is(err, failure.ErrTwoClusters) {
 		return nil, err
@@ -100,8 +92,56 @@ func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, err
 		m.Txn(ctx, emptyTxn)
 		return nil, errStaleRead
 	}
+
 	sent.Committed(resp.Header.GetRevision())
 	return resp, nil
+}
+
+// sendTxn sends a transaction without checking its response.
+//
+// The interceptor of a program's etcd client silently resends a transaction that a proxy has
+// canceled, although etcd may have applied it. The second response could then show the effect of
+// the first attempt, which the caller would not expect. So if any attempt fails with an unknown
+// outcome, sendTxn returns the first such error, even if a later attempt succeeds.
+func (m Member) sendTxn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, error) {
+	var unknownOutcome error
+	afterEachAttempt := grpc.OnFinish(func(err error) {
+		err = failure.Error(err)
+		if unknownOutcome == nil && err != nil && !failure.Classify(err).NotApplied {
+			unknownOutcome = err
+		}
+	})
+
+	resp, err := Call(ctx, m, m.Route.KV.Txn, t, afterEachAttempt)
+	if unknownOutcome != nil {
+		return nil, unknownOutcome
+	}
+	return resp, err
+}
+
+// classifyTxn reports how etcd serves a transaction. Everything but plain reads goes through Raft,
+// and everything but serializable reads needs a quorum.
+func classifyTxn(t *pb.TxnRequest) (throughRaft, needsQuorum bool) {
+	for _, op := range slices.Concat(t.Success, t.Failure) {
+		read := op.GetRequestRange()
+		if read == nil {
+			throughRaft = true
+		}
+		if !read.GetSerializable() {
+			needsQuorum = true
+		}
+	}
+	return throughRaft, needsQuorum
+}
+
+// noteReadable takes the key for probes from a transaction, unless the Conn already has one.
+func (c *Conn) noteReadable(t *pb.TxnRequest) {
+	if c.readable.Load() != nil {
+		return
+	}
+	if key := keyReadBy(t); key != nil {
+		c.readable.Store(new(key))
+	}
 }
 
 // keyReadBy returns a key that a transaction needs permission to read, or nil.
@@ -118,20 +158,32 @@ func keyReadBy(t *pb.TxnRequest) []byte {
 }
 
 // probe is the Probe function of the Conn's [member.Set]. It neither waits for a login nor causes
-// one. A dead auth token makes probes hang too, so a slow probe has the auth token checked.
-func (c *Conn) probe(ctx context.Context, on *member.Route) (member.Reply, error) {
-	defer time.AfterFunc(login.SuspectAfter, c.session.Suspect).Stop()
+// one.
+func (c *Conn) probe(ctx context.Context, route *member.Route) (member.Reply, error) {
+	// A dead auth token makes probes hang too, so a slow probe has the auth token checked.
+	suspectTimer := time.AfterFunc(login.SuspectAfter, c.session.Suspect)
+	defer suspectTimer.Stop()
+
 	// This must not be a transaction: etcd 3.5.0 to 3.5.6 crash if a read-only one is canceled.
-	key, read := c.readable.Load(), &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
+	read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
+	key := c.readable.Load()
 	if key != nil {
-		read.Key = *key
+		read.Key = *key // the user probably has permission for this key
 	}
-	resp, err := on.KV.Range(ctx, read, c.session.Known().Attach(grpc.WaitForReady(true))...)
+
+	opts := c.session.Known().Attach(grpc.WaitForReady(true))
+	resp, err := route.KV.Range(ctx, read, opts...)
 	if errors.Is(failure.Error(err), rpctypes.ErrPermissionDenied) {
-		c.readable.CompareAndSwap(key, nil)
+		c.readable.CompareAndSwap(key, nil) // the next transaction supplies another key
 	}
-	if header := resp.GetHeader(); header != nil && c.Observe(header) == nil {
-		return member.Reply{Member: header.MemberId, Term: header.RaftTerm}, nil
+
+	header := resp.GetHeader()
+	if header == nil {
+		return member.Reply{}, err
 	}
-	return member.Reply{}, err
+	if trustErr := c.Observe(header); trustErr != nil {
+		// The member has responded, so the probe hasn't failed, but the header can't be trusted.
+		return member.Reply{}, err
+	}
+	return member.Reply{Member: header.MemberId, Term: header.RaftTerm}, nil
 }

@@ -9,9 +9,11 @@ import (
 )
 
 const (
-	// pauseCheckInterval is how often the client notes that its process is running. A gap of more
-	// than twice this interval counts as a pause.
+	// pauseCheckInterval is how often the client notes that its process is running.
 	pauseCheckInterval = time.Second
+
+	// maxCheckGap is the longest gap between two checks that doesn't count as a pause.
+	maxCheckGap = 2 * pauseCheckInterval
 
 	// pauseRecovery is how long the client needs after a pause to get responses from etcd again. It
 	// may have to detect an unresponsive connection and open a new one.
@@ -38,23 +40,31 @@ type pauseDetector struct {
 func (d *pauseDetector) start() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.seen, d.checked = time.Now().Round(0), time.Now()
+
+	d.seen = time.Now().Round(0) // strips the monotonic reading
+	d.checked = time.Now()
 	d.timer = time.AfterFunc(pauseCheckInterval, d.check)
 }
 
-// check notes that the process is running, and lets every other runnable goroutine have its turn.
+// check runs periodically. It notes that the process is running, and measures how long a goroutine
+// has to wait for a CPU.
 func (d *pauseDetector) check() {
-	d.lastPause()
+	d.lastPause() // updates d.seen
+
 	d.mu.Lock()
-	if d.timer != nil {
+	if d.timer != nil { // not stopped
 		d.timer.Reset(pauseCheckInterval)
 	}
 	d.mu.Unlock()
+
+	// Gosched returns once every other runnable goroutine has had its turn.
 	began := time.Now()
 	runtime.Gosched()
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.checked, d.waited = time.Now(), time.Since(began)
+	d.checked = time.Now()
+	d.waited = time.Since(began)
 }
 
 // Starvation returns how long a runnable goroutine has recently had to wait for a CPU. In a process
@@ -63,7 +73,10 @@ func (c *Conn) Starvation() time.Duration {
 	d := &c.pauses
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return max(d.waited, time.Since(d.checked)-pauseCheckInterval) // the next check may be waiting now
+
+	// If the next check is late, it may be waiting for a CPU now.
+	lateness := time.Since(d.checked) - pauseCheckInterval
+	return max(d.waited, lateness)
 }
 
 func (d *pauseDetector) stop() {
@@ -78,13 +91,17 @@ func (d *pauseDetector) stop() {
 func (d *pauseDetector) lastPause() (began, ended time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.timer != nil {
-		now := time.Now()
-		if now.Sub(d.seen) > 2*pauseCheckInterval {
-			d.began, d.ended = d.seen, now
-		}
-		d.seen = now.Round(0)
+
+	if d.timer == nil {
+		return d.began, d.ended // the checks have stopped, so a gap no longer means a pause
 	}
+
+	now := time.Now()
+	if now.Sub(d.seen) > maxCheckGap {
+		d.began = d.seen
+		d.ended = now
+	}
+	d.seen = now.Round(0) // strips the monotonic reading
 	return d.began, d.ended
 }
 
@@ -104,7 +121,9 @@ func (c *Conn) RecentPause() time.Duration {
 //   - etcd last responded to one of c's requests less than limit.Patience ago.
 //   - The process has just resumed from a pause that began before the deadline.
 func (c *Conn) Extension(limit retry.Limit) time.Duration {
-	return max(limit.Patience-c.SinceResponse(), c.pauses.extension(limit.Deadline))
+	patienceLeft := limit.Patience - c.SinceResponse()
+	recoveryLeft := c.pauses.extension(limit.Deadline)
+	return max(patienceLeft, recoveryLeft)
 }
 
 // extension returns how much longer a caller may wait past its deadline to recover from a pause.
