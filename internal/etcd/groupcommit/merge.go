@@ -29,6 +29,9 @@ const (
 	// most this many operations therefore share one. If one comparison fails, all of those
 	// operations are delayed, and larger transactions are hardly any faster.
 	maxMerged = 40
+
+	// noMerging is the merge limit that gives each operation its own nested transaction.
+	noMerging = 0
 )
 
 type eagerKey struct{}
@@ -39,20 +42,20 @@ func MergeEagerly(ctx context.Context) context.Context {
 	return context.WithValue(ctx, eagerKey{}, true)
 }
 
-// mergeLimit returns the size limit for the merged transactions of a group with n mergeable
-// operations, or 0 if they shouldn't be merged.
-//
-// etcd's limit on operations applies to the number of parts plus the size of each part; see MaxOps.
-// Merging lowers the number of parts, and a merged part may use only the room that this frees. Its
-// size is therefore also capped at the number of mergeable operations.
-func (c *Committer) mergeLimit(n int) int {
-	switch {
-	case c.eager:
-		return maxMerged
-	case n >= largeGroup && c.runLength.Load() >= longRun:
-		return min(n, maxMerged)
+// mergeLimit returns the size limit for the merged transactions of a group with the given number of
+// mergeable operations, or noMerging if they shouldn't be merged.
+func (c *Committer) mergeLimit(mergeable int) int {
+	if c.eager {
+		return maxMerged // only in tests; see MergeEagerly
 	}
-	return 0
+	if mergeable < largeGroup || c.runLength.Load() < longRun {
+		return noMerging
+	}
+
+	// etcd's limit on operations applies to the number of parts plus the size of each part; see
+	// MaxOps. Merging lowers the number of parts, and a merged part may use only the room that this
+	// frees. Its size is therefore also capped at the number of mergeable operations.
+	return min(mergeable, maxMerged)
 }
 
 // A Reads function builds the else branch of a transaction. The branch may only read keys that the
@@ -69,9 +72,12 @@ func withElseBranch(t *pb.TxnRequest, reads Reads) *pb.TxnRequest {
 	return t
 }
 
+// mergeable reports whether the operation may share a nested transaction with others.
+func (p *pendingTxn) mergeable() bool { return p.reads != nil }
+
 func countMergeable(group []*pendingTxn) (n int) {
 	for _, p := range group {
-		if p.reads != nil {
+		if p.mergeable() {
 			n++
 		}
 	}
@@ -82,23 +88,28 @@ func countMergeable(group []*pendingTxn) (n int) {
 type part []*pendingTxn
 
 // partition divides a group into parts. It merges operations into parts of up to mergeLimit in
-// size. If that limit is 0, each operation is a separate part.
+// size. If that limit is noMerging, each operation is a separate part.
 func partition(group []*pendingTxn, mergeLimit int) []part {
 	var parts []part
 	var mergeable []*pendingTxn
 	for i, p := range group {
-		if mergeLimit > 0 && p.reads != nil {
+		if mergeLimit != noMerging && p.mergeable() {
 			mergeable = append(mergeable, p)
 		} else {
 			parts = append(parts, group[i:i+1])
 		}
 	}
+
 	for len(mergeable) > 0 {
-		n, size := 1, mergeable[0].size()
-		for ; n < len(mergeable) && size+mergeable[n].size() <= mergeLimit; n++ {
+		// A part takes one operation of any size, and then as many more as fit.
+		n := 1
+		size := mergeable[0].size()
+		for n < len(mergeable) && size+mergeable[n].size() <= mergeLimit {
 			size += mergeable[n].size()
+			n++
 		}
-		parts, mergeable = append(parts, mergeable[:n]), mergeable[n:]
+		parts = append(parts, mergeable[:n])
+		mergeable = mergeable[n:]
 	}
 	return parts
 }
@@ -112,7 +123,11 @@ func (ops part) txn() *pb.TxnRequest {
 	if len(ops) == 1 {
 		return withElseBranch(ops[0].txn, ops[0].reads)
 	}
-	t := &pb.TxnRequest{Compare: make([]*pb.Compare, 0, maxMerged), Success: make([]*pb.RequestOp, 0, len(ops))}
+
+	t := &pb.TxnRequest{
+		Compare: make([]*pb.Compare, 0, maxMerged),
+		Success: make([]*pb.RequestOp, 0, len(ops)),
+	}
 	for _, p := range ops {
 		t.Compare = append(t.Compare, p.txn.Compare...)
 		t.Success = append(t.Success, p.txn.Success...)
