@@ -25,14 +25,21 @@ const (
 	Always
 )
 
-func (n Need) wants(leased bool) bool { return n == Always || n == IfLeased && leased }
+// wants reports whether to fetch a key, given whether it is attached to a lease.
+func (n Need) wants(leased bool) bool {
+	if n == IfLeased {
+		return leased
+	}
+	return n == Always
+}
 
 // Page sizes, in keys. etcd counts all the remaining keys for every page, so pages grow tenfold to
 // keep their number low. The cap bounds the member's memory use, because etcd loads the values even
 // for a keys-only read.
 const (
-	firstPage = 200
-	maxPage   = 16_000
+	firstPage  = 200
+	pageGrowth = 10
+	maxPage    = 16_000
 )
 
 // readLanes is how many transactions one call of readRanges has in flight.
@@ -46,31 +53,44 @@ const readLanes = 4
 // ctx bounds the whole scan. If the keys fit in the first page, the client's timeout also applies
 // to the whole scan. Otherwise it applies to each request.
 func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) Need) ([]*mvccpb.KeyValue, error) {
+	s := scan{client: c, ctx: ctx, need: need, onePageLimit: c.Within(ctx)}
+	end := watch.PrefixEnd(prefix)
+	size := int64(firstPage)
+	current, err := s.list(rangeStart(prefix), end, size)
+	if err != nil {
+		return nil, err
+	}
+
 	var found []*mvccpb.KeyValue
-	s, end := scan{client: c, ctx: ctx, need: need, onePageLimit: c.Within(ctx)}, watch.PrefixEnd(prefix)
-	p, err := s.list([]byte(cmp.Or(prefix, "\x00")), end, firstPage)
-	for size := int64(10 * firstPage); err == nil; size = min(10*size, maxPage) {
+	for {
+		// List the next page while this one is fetched.
 		var next page
-		var nextErr error
+		var listErr error
 		var listing sync.WaitGroup
-		if p.more { // list the next page while this one is fetched
+		if current.more {
 			s.multiPage = true
-			listing.Go(func() { next, nextErr = s.list(p.end, end, size) })
+			size = min(pageGrowth*size, maxPage)
+			listing.Go(func() { next, listErr = s.list(current.end, end, size) })
 		}
-		kvs, fetchErr := s.fetch(p)
+		kvs, fetchErr := s.fetch(current)
 		listing.Wait()
+
 		s.expectUnleased = !slices.ContainsFunc(kvs, hasLease)
 		for _, kv := range kvs {
-			if need(string(kv.Key)).wants(kv.Lease != 0) { // the key may have changed since it was listed
+			// Ask again, because the key may have changed since it was listed.
+			if need(string(kv.Key)).wants(hasLease(kv)) {
 				found = append(found, kv)
 			}
 		}
-		if err = cmp.Or(fetchErr, nextErr); err == nil && !p.more {
+
+		if err := cmp.Or(fetchErr, listErr); err != nil {
+			return nil, err
+		}
+		if !current.more {
 			return found, nil
 		}
-		p = next
+		current = next
 	}
-	return nil, err
 }
 
 // A page holds all the keys in the range [from, end), in order and without their values.
@@ -103,14 +123,17 @@ func (s scan) limit() Limit {
 
 // list returns the first page of the keys in [from, end).
 func (s scan) list(from, end []byte, size int64) (page, error) {
-	r := s.client.CommitAlone(s.limit(), readTxn(&pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}))
-	if r.Err != nil {
-		return page{}, r.Err
+	req := &pb.RangeRequest{Key: from, RangeEnd: end, Limit: size, KeysOnly: true}
+	result := s.client.CommitAlone(s.limit(), readTxn(req))
+	if result.Err != nil {
+		return page{}, result.Err
 	}
-	resp := r.Value.Responses[0].GetResponseRange()
-	p := page{from, end, resp.GetKvs(), resp.GetMore()}
+
+	resp := result.Value.Responses[0].GetResponseRange()
+	p := page{from: from, end: end, keys: resp.GetKvs(), more: resp.GetMore()}
 	if p.more {
-		p.end = successor(p.keys[len(p.keys)-1].Key)
+		last := p.keys[len(p.keys)-1]
+		p.end = successor(last.Key) // where the next page starts
 	}
 	return p, nil
 }
@@ -119,42 +142,79 @@ func (s scan) list(from, end []byte, size int64) (page, error) {
 //
 // Since etcd 3.7, a keys-only read omits lease IDs unless it is sorted by value, which only works
 // for a bounded range. A page that shows no leases may therefore have to be listed again, sorted by
-// value. The transaction that does so first tries one of two shortcuts:
-//
-//   - If the previous page had no needed key with a lease, the transaction checks whether any
-//     candidate key has a lease. If none has, it lists nothing.
-//   - Otherwise, if the candidate keys are adjacent, it checks whether they all have leases. If so,
-//     it returns their values, which saves a round trip.
-//
-// Trying both shortcuts would take a nested transaction, which etcd sends through Raft.
+// value.
 func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
-	ranges, guessed := s.ranges(p, !slices.ContainsFunc(p.keys, hasLease))
-	if guessed {
-		p.from, p.end = ranges[0].Key, ranges[len(ranges)-1].RangeEnd
-		t := readTxn(&pb.RangeRequest{Key: p.from, RangeEnd: p.end, KeysOnly: true, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_ASCEND})
-		allLeases := func(result pb.Compare_CompareResult) []*pb.Compare { // compares lease IDs with 0
-			return []*pb.Compare{{Key: p.from, RangeEnd: p.end, Target: pb.Compare_LEASE, Result: result, TargetUnion: &pb.Compare_Lease{}}}
-		}
-		switch {
-		case s.expectUnleased:
-			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_EQUAL), Failure: t.Success}
-		case len(ranges) == 1:
-			t = &pb.TxnRequest{Compare: allLeases(pb.Compare_NOT_EQUAL), Success: readTxn(ranges[0]).Success, Failure: t.Success}
-		}
-		r := s.client.CommitAlone(s.limit(), t)
-		if r.Err != nil {
-			return nil, r.Err
-		}
-		if len(r.Value.Responses) > 0 { // otherwise the listing was right: no key has a lease
-			p.keys = r.Value.Responses[0].GetResponseRange().GetKvs()
-			if len(ranges) == 1 && r.Value.Succeeded {
-				return p.keys, nil
-			}
-			slices.SortFunc(p.keys, func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
-		}
-		ranges, _ = s.ranges(p, false)
+	assumeLeased := !slices.ContainsFunc(p.keys, hasLease)
+	candidates, guessed := s.ranges(p, assumeLeased)
+	if !guessed {
+		return s.client.readRanges(s.limit, candidates) // no missing lease ID matters
 	}
-	return s.client.readRanges(s.limit, ranges)
+
+	// Only the part of the page that has candidates needs to be listed again.
+	p.from = candidates[0].Key
+	p.end = candidates[len(candidates)-1].RangeEnd
+	t := s.relistTxn(p, candidates)
+	result := s.client.CommitAlone(s.limit(), t)
+	if result.Err != nil {
+		return nil, result.Err
+	}
+
+	// An empty response means that the first listing was right: no key has a lease.
+	if len(result.Value.Responses) > 0 {
+		p.keys = result.Value.Responses[0].GetResponseRange().GetKvs()
+		if len(candidates) == 1 && result.Value.Succeeded {
+			return p.keys, nil // they all have leases, so the transaction has read their values
+		}
+		slices.SortFunc(p.keys, func(a, b *mvccpb.KeyValue) int { return bytes.Compare(a.Key, b.Key) })
+	}
+
+	assumeLeased = false // the page's lease IDs are now reliable
+	needed, _ := s.ranges(p, assumeLeased)
+	return s.client.readRanges(s.limit, needed)
+}
+
+// relistTxn returns a transaction that lists a page again, sorted by value so that etcd includes
+// the lease IDs. candidates are the ranges that would be needed if every key had a lease.
+//
+// The transaction first tries one of two shortcuts, if either applies. Trying both would take a
+// nested transaction, which etcd sends through Raft.
+func (s scan) relistTxn(p page, candidates []*pb.RangeRequest) *pb.TxnRequest {
+	relist := readTxn(&pb.RangeRequest{
+		Key:        p.from,
+		RangeEnd:   p.end,
+		KeysOnly:   true,
+		SortTarget: pb.RangeRequest_VALUE,
+		SortOrder:  pb.RangeRequest_ASCEND,
+	})
+
+	switch {
+	case s.expectUnleased:
+		// The previous page had no needed key with a lease. If no key here has one, list nothing.
+		noneLeased := p.compareLeasesWithZero(pb.Compare_EQUAL)
+		return &pb.TxnRequest{Compare: noneLeased, Failure: relist.Success}
+
+	case len(candidates) == 1:
+		// The candidate keys are adjacent. If they all have leases, return their values, which
+		// saves a round trip.
+		allLeased := p.compareLeasesWithZero(pb.Compare_NOT_EQUAL)
+		readValues := readTxn(candidates[0])
+		return &pb.TxnRequest{Compare: allLeased, Success: readValues.Success, Failure: relist.Success}
+
+	default:
+		return relist
+	}
+}
+
+// compareLeasesWithZero returns a condition that every key in the page's range must meet. A lease
+// ID of 0 means that the key has no lease.
+func (p page) compareLeasesWithZero(result pb.Compare_CompareResult) []*pb.Compare {
+	return []*pb.Compare{{
+		Key:         p.from,
+		RangeEnd:    p.end,
+		Target:      pb.Compare_LEASE,
+		Result:      result,
+		TargetUnion: &pb.Compare_Lease{},
+	}}
 }
 
 // ranges returns a read for each run of needed keys. Each range extends to the neighboring keys
@@ -163,19 +223,26 @@ func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 // If assumeLeased is true, every key is treated as having a lease. The guessed result reports
 // whether that assumption selected any key.
 func (s scan) ranges(p page, assumeLeased bool) (ranges []*pb.RangeRequest, guessed bool) {
-	var open *pb.RangeRequest
+	var run *pb.RangeRequest // the read for the current run, or nil between runs
 	for i, kv := range p.keys {
 		need := s.need(string(kv.Key))
-		guessed = guessed || assumeLeased && need == IfLeased
-		switch wanted := need.wants(assumeLeased || kv.Lease != 0); {
-		case wanted && open == nil:
-			open = &pb.RangeRequest{Key: p.from, RangeEnd: p.end}
+		if assumeLeased && need == IfLeased {
+			guessed = true
+		}
+
+		wanted := need.wants(assumeLeased || hasLease(kv))
+		switch {
+		case wanted && run == nil:
+			// A run extends to the end of the page, unless an unwanted key cuts it short.
+			run = &pb.RangeRequest{Key: p.from, RangeEnd: p.end}
 			if i > 0 {
-				open.Key = successor(p.keys[i-1].Key)
+				run.Key = successor(p.keys[i-1].Key)
 			}
-			ranges = append(ranges, open)
-		case !wanted && open != nil:
-			open.RangeEnd, open = kv.Key, nil
+			ranges = append(ranges, run)
+
+		case !wanted && run != nil:
+			run.RangeEnd = kv.Key
+			run = nil
 		}
 	}
 	return ranges, guessed
@@ -194,13 +261,19 @@ func (c *Client) ReadKeys(ctx context.Context, keys ...string) ([]*mvccpb.KeyVal
 	return c.readRanges(func() Limit { return c.Within(ctx) }, ranges)
 }
 
-// readRanges returns the keys in the ranges, in the order of the ranges.
+// readRanges returns the keys in the ranges, in the order of the ranges. It sends them in rounds of
+// up to readLanes concurrent transactions, and stops after a round with an error. The limit
+// function returns the Limit for each transaction.
 func (c *Client) readRanges(limit func() Limit, ranges []*pb.RangeRequest) ([]*mvccpb.KeyValue, error) {
 	var found []*mvccpb.KeyValue
 	for round := range slices.Chunk(ranges, readLanes*MaxOps) {
 		batches := slices.Collect(slices.Chunk(round, MaxOps))
-		kvs, errs := make([][]*mvccpb.KeyValue, len(batches)), make([]error, len(batches))
-		syncutil.For(len(batches), readLanes, func(i int) { kvs[i], errs[i] = c.readBatch(limit, batches[i]) })
+		kvs := make([][]*mvccpb.KeyValue, len(batches))
+		errs := make([]error, len(batches))
+		syncutil.For(len(batches), readLanes, func(i int) {
+			kvs[i], errs[i] = c.readBatch(limit, batches[i])
+		})
+
 		if err := cmp.Or(errs...); err != nil {
 			return nil, err
 		}
@@ -210,17 +283,21 @@ func (c *Client) readRanges(limit func() Limit, ranges []*pb.RangeRequest) ([]*m
 }
 
 // readBatch reads ranges in one transaction, or in halves if etcd has a low --max-txn-ops.
-func (c *Client) readBatch(limit func() Limit, ranges []*pb.RangeRequest) (kvs []*mvccpb.KeyValue, err error) {
-	r := c.CommitAlone(limit(), readTxn(ranges...))
-	if half := len(ranges) / 2; half > 0 && errors.Is(r.Err, rpctypes.ErrTooManyOps) {
-		if kvs, err = c.readBatch(limit, ranges[:half]); err != nil {
+func (c *Client) readBatch(limit func() Limit, ranges []*pb.RangeRequest) ([]*mvccpb.KeyValue, error) {
+	result := c.CommitAlone(limit(), readTxn(ranges...))
+	if len(ranges) > 1 && errors.Is(result.Err, rpctypes.ErrTooManyOps) {
+		half := len(ranges) / 2
+		first, err := c.readBatch(limit, ranges[:half])
+		if err != nil {
 			return nil, err
 		}
-		rest, err := c.readBatch(limit, ranges[half:])
-		return append(kvs, rest...), err
+		second, err := c.readBatch(limit, ranges[half:])
+		return append(first, second...), err
 	}
-	for _, op := range r.Value.GetResponses() {
+
+	var kvs []*mvccpb.KeyValue
+	for _, op := range result.Value.GetResponses() {
 		kvs = append(kvs, op.GetResponseRange().GetKvs()...)
 	}
-	return kvs, r.Err
+	return kvs, result.Err
 }
