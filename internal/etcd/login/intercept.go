@@ -20,10 +20,12 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-type markKey struct{}
+type retriedKey struct{}
 
-// mark returns a context whose logins [Retry] leaves alone, because they are already being retried.
-func mark(ctx context.Context) context.Context { return context.WithValue(ctx, markKey{}, true) }
+// markRetried returns a context whose logins [Retry] leaves alone, because they are already being retried.
+func markRetried(ctx context.Context) context.Context {
+	return context.WithValue(ctx, retriedKey{}, true)
+}
 
 // Retry is a gRPC interceptor for a program's own etcd client. clientv3.New sends its login to a
 // single member, waits even if that member is unresponsive, and returns only the context's error.
@@ -32,12 +34,12 @@ func mark(ctx context.Context) context.Context { return context.WithValue(ctx, m
 func Retry(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	out, isLogin := reply.(*pb.AuthenticateResponse)
 	deadline, isBounded := ctx.Deadline()
-	if !isLogin || !isBounded || ctx.Value(markKey{}) != nil {
+	if !isLogin || !isBounded || ctx.Value(retriedKey{}) != nil {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
 	var tasks syncutil.Group
 	defer tasks.Wait()
-	life, cancel := context.WithCancel(mark(ctx))
+	life, cancel := context.WithCancel(markRetried(ctx))
 	defer cancel()
 	members := member.NewSet(member.Config{
 		Life: life, Tasks: &tasks, Log: slog.New(slog.DiscardHandler),

@@ -39,18 +39,18 @@ const (
 // Suspect starts a background check of the auth token if etcd hasn't responded for [SuspectAfter].
 func (s *Session) Suspect() {
 	if s.Known() != nil && s.config.Members.SinceResponse() >= SuspectAfter && s.checking.CompareAndSwap(false, true) {
-		s.config.Tasks.Go(s.check)
+		s.config.Tasks.Go(s.replaceIfDead)
 	}
 }
 
-// check replaces the auth token if it is dead, at most once per TTL. It first sleeps for a random
+// replaceIfDead replaces the auth token if it is dead, at most once per TTL. It first sleeps for a random
 // time, because all clients of a cluster become suspicious at the same moment.
-func (s *Session) check() {
+func (s *Session) replaceIfDead() {
 	defer s.checking.Store(false)
 	life := s.config.Life
 	syncutil.Sleep(life, rand.N(min(s.config.TTL, maxCheckDelay)))
 	if t := s.Known(); t != nil && s.config.Members.SinceResponse() >= SuspectAfter && s.isDead(t) {
-		s.forget(t)
+		s.discardIfCurrent(t)
 		s.Await(life) // the next request gets the error, if any
 		syncutil.Sleep(life, s.config.TTL)
 	}
@@ -72,7 +72,7 @@ func (s *Session) Guard(ctx context.Context, t *AuthToken) (_ context.Context, d
 	ctx, cancel := context.WithCancel(ctx)
 	s.config.Tasks.Go(func() {
 		if s.isDeadAtStart(ctx, t) {
-			s.forget(t)
+			s.discardIfCurrent(t)
 			cancel()
 		}
 	})
@@ -90,7 +90,7 @@ func (s *Session) isDeadAtStart(ctx context.Context, t *AuthToken) bool {
 	stillHangs := func() bool { return ctx.Err() == nil && !s.config.Members.HasHeard() }
 
 	syncutil.Sleep(ctx, silence)
-	if !stillHangs() || !s.respondsWithoutToken() {
+	if !stillHangs() || !s.respondsWithoutAuthToken() {
 		return false
 	}
 	if !stillHangs() || s.respondsWith(t, lastChance) {
@@ -106,7 +106,7 @@ func (s *Session) isDeadAtStart(ctx context.Context, t *AuthToken) bool {
 // expensive one. It is a login without a user name, which etcd rejects after a quorum read, without
 // checking a password. The request with the auth token is a read that a member serves locally.
 func (s *Session) isDead(t *AuthToken) bool {
-	return !s.respondsWith(t, checkTimeout) && s.respondsWithoutToken() && !s.respondsWith(t, checkTimeout)
+	return !s.respondsWith(t, checkTimeout) && s.respondsWithoutAuthToken() && !s.respondsWith(t, checkTimeout)
 }
 
 // respondsWith reports whether a request with the auth token gets a response, even a rejection,
@@ -121,10 +121,10 @@ func (s *Session) respondsWith(t *AuthToken, timeout time.Duration) bool {
 	return time.Now().Before(limit.Deadline)
 }
 
-// respondsWithoutToken is like respondsWith for a login without a user name. It tries every member,
+// respondsWithoutAuthToken is like respondsWith for a login without a user name. It tries every member,
 // because probes carry the auth token, and can't show which member is bad if that is dead.
-func (s *Session) respondsWithoutToken() bool {
-	ctx, cancel := context.WithTimeout(mark(s.config.Life), checkTimeout)
+func (s *Session) respondsWithoutAuthToken() bool {
+	ctx, cancel := context.WithTimeout(markRetried(s.config.Life), checkTimeout)
 	defer cancel()
 	var responded atomic.Bool
 	routes := s.config.Members.Routes()

@@ -124,7 +124,7 @@ func TestAwait_DroppedLogin(t *testing.T) {
 			token, err := f.Await(t.Context())
 			require.NoError(t, err)
 			require.Equal(t, backstop+time.Second, time.Since(began))
-			f.forget(token)
+			f.discardIfCurrent(token)
 		}
 	})
 }
