@@ -60,8 +60,8 @@ var logins = struct {
 	byAccount map[account]*sharedAuthToken // guarded by the mutex
 }{byAccount: map[account]*sharedAuthToken{}}
 
-// loginOf returns the auth token that all Sources of an etcd client with a password share.
-func loginOf(etcd *clientv3.Client) *sharedAuthToken {
+// sharedAuthTokenOf returns the auth token that all Sources of an etcd client with a password share.
+func sharedAuthTokenOf(etcd *clientv3.Client) *sharedAuthToken {
 	key := account{etcd.ActiveConnection(), etcd.Username}
 	logins.Lock()
 	defer logins.Unlock()

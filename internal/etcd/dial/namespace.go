@@ -11,9 +11,9 @@ import (
 
 // The KV implementations that [NamespaceOf] recognizes.
 var (
-	unwrapped   = reflect.TypeOf(clientv3.NewKVFromKVClient(nil, nil))
-	ordered     = reflect.TypeOf(ordering.NewKV(nil, nil))
-	inNamespace = reflect.TypeOf(namespace.NewKV(nil, ""))
+	plainKVType     = reflect.TypeOf(clientv3.NewKVFromKVClient(nil, nil))
+	orderingKVType  = reflect.TypeOf(ordering.NewKV(nil, nil))
+	namespaceKVType = reflect.TypeOf(namespace.NewKV(nil, ""))
 )
 
 // NamespaceOf returns the prefix that clientv3's namespace package adds to an etcd client's keys,
@@ -25,13 +25,13 @@ var (
 func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 	for v := reflect.ValueOf(cli.KV); ; {
 		switch {
-		case v.IsValid() && v.Type() == unwrapped:
+		case v.IsValid() && v.Type() == plainKVType:
 			return prefix, nil
-		case !v.IsValid() || v.Type() != ordered && v.Type() != inNamespace || v.IsNil():
+		case !v.IsValid() || v.Type() != orderingKVType && v.Type() != namespaceKVType || v.IsNil():
 			return "", fmt.Errorf("locker: etcd client's KV (%T) includes an unsupported wrapper that locker would bypass: "+
 				"call NewFromClient before you set the wrapper, and use WithPrefix if it adds a prefix", cli.KV)
 		}
-		if v.Type() == inNamespace {
+		if v.Type() == namespaceKVType {
 			// The wrapper doesn't export its prefix. The innermost namespace's prefix comes first
 			// in a key.
 			pfx := v.Elem().FieldByName("pfx")

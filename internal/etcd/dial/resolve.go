@@ -72,7 +72,7 @@ func (r *resolver) resolve(ctx context.Context, name, port string) (addresses []
 // addressesOf returns at least one address, or an error. If DNS is slow or unreachable, the result
 // is that of an earlier lookup.
 func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, error) {
-	h, l, wait := r.start(name)
+	h, l, wait := r.ensureLookup(name)
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	err := fmt.Errorf("DNS lookup of %s is taking over %v", name, wait)
@@ -89,13 +89,13 @@ func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, erro
 	return h.addresses, nil
 }
 
-// start returns the running lookup of a name, and how long a dial should wait for it. It starts a
+// ensureLookup returns the running lookup of a name, and how long a dial should wait for it. It starts a
 // lookup if none is running.
 //
 // The lookup's goroutine may outlive the client, because the next dial needs its result even if
 // that dial belongs to a new client. Each name has at most one such goroutine, which exits within
 // lookupTimeout.
-func (r *resolver) start(name string) (h *host, l *lookup, wait time.Duration) {
+func (r *resolver) ensureLookup(name string) (h *host, l *lookup, wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if h = r.hosts[name]; h == nil {
@@ -104,7 +104,7 @@ func (r *resolver) start(name string) (h *host, l *lookup, wait time.Duration) {
 	}
 	if h.running == nil {
 		h.running = &lookup{done: make(chan struct{})}
-		go r.run(name, h)
+		go r.runLookup(name, h)
 	}
 	if len(h.addresses) > 0 {
 		return h, h.running, reuseAfter
@@ -112,7 +112,7 @@ func (r *resolver) start(name string) (h *host, l *lookup, wait time.Duration) {
 	return h, h.running, reportAfter
 }
 
-func (r *resolver) run(name string, h *host) {
+func (r *resolver) runLookup(name string, h *host) {
 	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
 	defer cancel()
 	addresses, err := r.lookup(ctx, name)
