@@ -1,7 +1,6 @@
 package login
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,65 +29,106 @@ func markRetried(ctx context.Context) context.Context {
 // Retry is a gRPC interceptor for a program's own etcd client. clientv3.New sends its login to a
 // single member, waits even if that member is unresponsive, and returns only the context's error.
 // Retry retries and resends any login that has a deadline, and reports why the last attempt failed.
-// It treats the client's round-robin connection as a proxy that picks a member for each request.
-func Retry(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func Retry(
+	ctx context.Context, method string, req, reply any,
+	cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
 	out, isLogin := reply.(*pb.AuthenticateResponse)
-	deadline, isBounded := ctx.Deadline()
-	if !isLogin || !isBounded || ctx.Value(retriedKey{}) != nil {
+	deadline, hasDeadline := ctx.Deadline()
+	if !isLogin || !hasDeadline || ctx.Value(retriedKey{}) != nil {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
+
+	// The member set and its goroutines last only for this login.
 	var tasks syncutil.Group
 	defer tasks.Wait()
 	life, cancel := context.WithCancel(markRetried(ctx))
 	defer cancel()
-	members := member.NewSet(member.Config{
-		Life: life, Tasks: &tasks, Log: slog.New(slog.DiscardHandler),
-		Endpoints: func() []string { return []string{""} },
-		Dial: func(_ string, spare bool) (member.Connection, error) {
-			if spare {
-				return member.Connection{}, errors.ErrUnsupported
-			}
-			return member.Connection{GRPC: cc}, nil
-		},
-		Probe: func(ctx context.Context, _ *member.Route) (member.Reply, error) {
-			read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
-			return member.Reply{}, invoke(ctx, "/etcdserverpb.KV/Range", read, &pb.RangeResponse{}, cc, grpc.WaitForReady(true))
-		},
-		Term: func() uint64 { return 0 },
-	})
+
+	members := newRoundRobinSet(life, &tasks, cc, invoke)
 	if err := members.Start(); err != nil {
 		return err
 	}
 	defer members.Drain(life)
 
 	sender := &retry.Sender{Members: members, Kind: member.RoundRobinLogin, Urgency: time.Until(deadline)}
-	limit := retry.Limit{Ctx: clientv3.WithRequireLeader(life), Deadline: deadline.Add(time.Second)} // lets ctx expire first
-	r := retry.Do(limit, sender, func(ctx context.Context, _ *member.Route) (*pb.AuthenticateResponse, error) {
+	limit := retry.Limit{
+		Ctx:      clientv3.WithRequireLeader(life),
+		Deadline: deadline.Add(time.Second), // lets ctx expire first
+	}
+	attempt := func(ctx context.Context, _ *member.Route) (*pb.AuthenticateResponse, error) {
 		// Omit clientv3's call options. They refer to the caller's variables, so concurrent
 		// attempts can't share them. They also include WaitForReady, which would keep gRPC from
 		// reporting why it cannot connect.
 		resp := &pb.AuthenticateResponse{}
-		return resp, invoke(ctx, method, req, resp, cc)
-	})
-	if r.Err == nil {
-		out.Header, out.Token = r.Value.Header, r.Value.Token
-		return nil
+		err := invoke(ctx, method, req, resp, cc)
+		return resp, err
 	}
+
+	result := retry.Do(limit, sender, attempt)
+	if result.Err != nil {
+		return loginError(ctx, result.Err)
+	}
+	out.Header = result.Value.Header
+	out.Token = result.Value.Token
+	return nil
+}
+
+// newRoundRobinSet returns a member set whose only route is an etcd client's round-robin
+// connection. The set treats that connection as a proxy that picks a member for each request.
+func newRoundRobinSet(
+	life context.Context, tasks *syncutil.Group, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
+) *member.Set {
+	dial := func(_ string, spare bool) (member.Connection, error) {
+		if spare {
+			return member.Connection{}, errors.ErrUnsupported // cc is all that an interceptor has
+		}
+		return member.Connection{GRPC: cc}, nil
+	}
+	probe := func(ctx context.Context, _ *member.Route) (member.Reply, error) {
+		read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
+		err := invoke(ctx, "/etcdserverpb.KV/Range", read, &pb.RangeResponse{}, cc, grpc.WaitForReady(true))
+		return member.Reply{}, err
+	}
+
+	return member.NewSet(member.Config{
+		Life:      life,
+		Tasks:     tasks,
+		Log:       slog.New(slog.DiscardHandler),
+		Endpoints: func() []string { return []string{""} },
+		Dial:      dial,
+		Probe:     probe,
+		Term:      func() uint64 { return 0 }, // unknown
+	})
+}
+
+// loginError returns the error that [Retry] reports for a login that has failed with err.
+func loginError(ctx context.Context, err error) error {
 	cause := ctx.Err()
+	if cause == nil {
+		return err // the login has failed on its own, for example because the password is wrong
+	}
 	if errors.Is(cause, context.DeadlineExceeded) {
 		cause = failure.ErrNoAnswer
 	}
-	if last := failure.LastAttempt(r.Err); cause != nil && last != nil {
-		// clientv3 would replace an error that has a gRPC status with the context's error.
-		return failure.After(cause, errors.New(last.Error()))
+
+	last := failure.LastAttempt(err)
+	if last == nil {
+		return cause
 	}
-	return cmp.Or(cause, r.Err)
+
+	// Keep only the text, because clientv3 would replace an error that has a gRPC status with the
+	// context's error.
+	return failure.After(cause, errors.New(last.Error()))
 }
 
 // Explain is a gRPC interceptor that turns etcd's error for a user without a password into
 // rpctypes.ErrAuthFailed. etcd sends that error with the code Unknown, which would make it look
 // transient.
-func Explain(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func Explain(
+	ctx context.Context, method string, req, reply any,
+	cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
 	err := invoke(ctx, method, req, reply, cc, opts...)
 	if err != nil && strings.Contains(err.Error(), "password was given for no password user") {
 		err = fmt.Errorf("%w: etcd user has no password", rpctypes.ErrAuthFailed)

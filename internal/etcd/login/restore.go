@@ -38,22 +38,44 @@ const (
 
 // Suspect starts a background check of the auth token if etcd hasn't responded for [SuspectAfter].
 func (s *Session) Suspect() {
-	if s.Known() != nil && s.config.Members.SinceResponse() >= SuspectAfter && s.checking.CompareAndSwap(false, true) {
+	if s.suspectedAuthToken() == nil {
+		return
+	}
+
+	claimed := s.checking.CompareAndSwap(false, true)
+	if claimed {
 		s.config.Tasks.Go(s.replaceIfDead)
 	}
 }
 
-// replaceIfDead replaces the auth token if it is dead, at most once per TTL. It first sleeps for a random
-// time, because all clients of a cluster become suspicious at the same moment.
+// suspectedAuthToken returns the auth token if there is one and etcd hasn't responded for
+// [SuspectAfter]. Otherwise it returns nil.
+func (s *Session) suspectedAuthToken() *AuthToken {
+	authToken := s.Known()
+	if authToken == nil || s.config.Members.SinceResponse() < SuspectAfter {
+		return nil
+	}
+	return authToken
+}
+
+// replaceIfDead replaces the auth token if it is dead. The caller must have set s.checking.
 func (s *Session) replaceIfDead() {
 	defer s.checking.Store(false)
 	life := s.config.Life
-	syncutil.Sleep(life, rand.N(min(s.config.TTL, maxCheckDelay)))
-	if t := s.Known(); t != nil && s.config.Members.SinceResponse() >= SuspectAfter && s.isDead(t) {
-		s.discardIfCurrent(t)
-		s.Await(life) // the next request gets the error, if any
-		syncutil.Sleep(life, s.config.TTL)
+
+	// All clients of a cluster become suspicious at the same moment, so spread their checks.
+	spread := min(s.config.TTL, maxCheckDelay)
+	syncutil.Sleep(life, rand.N(spread))
+
+	authToken := s.suspectedAuthToken()
+	if authToken == nil || !s.isDead(authToken) {
+		return
 	}
+	s.discardIfCurrent(authToken)
+	s.Await(life) // the next request gets the error, if any
+
+	// Keep s.checking set, so that the auth token is replaced at most once per TTL.
+	syncutil.Sleep(life, s.config.TTL)
 }
 
 // Guard returns the context for a request with the given auth token, and a function to call when
@@ -63,16 +85,16 @@ func (s *Session) replaceIfDead() {
 // which has only one timeout. So until etcd has responded for the first time, Guard checks that
 // auth token whenever a request hangs. If it is dead, Guard cancels the request, and the retry logs
 // in.
-func (s *Session) Guard(ctx context.Context, t *AuthToken) (_ context.Context, done func()) {
-	inherited := t != nil && t.receivedAt.IsZero()
+func (s *Session) Guard(ctx context.Context, authToken *AuthToken) (_ context.Context, done func()) {
+	inherited := authToken != nil && authToken.receivedAt.IsZero()
 	if !inherited || s.config.Members.HasHeard() {
 		return ctx, func() {}
 	}
 
 	ctx, cancel := context.WithCancel(ctx)
 	s.config.Tasks.Go(func() {
-		if s.isDeadAtStart(ctx, t) {
-			s.discardIfCurrent(t)
+		if s.isDeadAtStart(ctx, authToken) {
+			s.discardIfCurrent(authToken)
 			cancel()
 		}
 	})
@@ -81,7 +103,7 @@ func (s *Session) Guard(ctx context.Context, t *AuthToken) (_ context.Context, d
 
 // isDeadAtStart is like [Session.isDead] for a client that has just sent its first request, which
 // has the given context. That request and the probes take the place of the first one in isDead.
-func (s *Session) isDeadAtStart(ctx context.Context, t *AuthToken) bool {
+func (s *Session) isDeadAtStart(ctx context.Context, authToken *AuthToken) bool {
 	// These waits leave at least two fifths of the timeout for the login and the retry.
 	silence := min(s.config.Timeout*2/5, SuspectAfter)
 	lastChance := min(s.config.Timeout/5, checkTimeout)
@@ -93,7 +115,7 @@ func (s *Session) isDeadAtStart(ctx context.Context, t *AuthToken) bool {
 	if !stillHangs() || !s.respondsWithoutAuthToken() {
 		return false
 	}
-	if !stillHangs() || s.respondsWith(t, lastChance) {
+	if !stillHangs() || s.respondsWith(authToken, lastChance) {
 		return false
 	}
 	return stillHangs()
@@ -105,39 +127,63 @@ func (s *Session) isDeadAtStart(ctx context.Context, t *AuthToken) bool {
 // Overload alone can't produce that result, because the request without the auth token is the more
 // expensive one. It is a login without a user name, which etcd rejects after a quorum read, without
 // checking a password. The request with the auth token is a read that a member serves locally.
-func (s *Session) isDead(t *AuthToken) bool {
-	return !s.respondsWith(t, checkTimeout) && s.respondsWithoutAuthToken() && !s.respondsWith(t, checkTimeout)
+func (s *Session) isDead(authToken *AuthToken) bool {
+	if s.respondsWith(authToken, checkTimeout) {
+		return false
+	}
+	if !s.respondsWithoutAuthToken() {
+		return false // etcd is down or overloaded
+	}
+
+	// Ask again, because an outage may have ended between the first two requests.
+	return !s.respondsWith(authToken, checkTimeout)
 }
 
 // respondsWith reports whether a request with the auth token gets a response, even a rejection,
-// within the timeout. Only the clock can tell: etcd rejects a dead auth token at the request's
-// deadline, and that rejection may arrive before the client's own timer fires.
-func (s *Session) respondsWith(t *AuthToken, timeout time.Duration) bool {
+// within the timeout.
+func (s *Session) respondsWith(authToken *AuthToken, timeout time.Duration) bool {
 	limit := retry.Limit{Ctx: s.config.Life, Deadline: time.Now().Add(timeout)}
-	retry.Do(limit, &retry.Sender{Members: s.config.Members}, func(ctx context.Context, on *member.Route) (struct{}, error) {
-		_, err := on.KV.Txn(ctx, &pb.TxnRequest{}, t.Attach()...)
+	sender := &retry.Sender{Members: s.config.Members}
+	retry.Do(limit, sender, func(ctx context.Context, route *member.Route) (struct{}, error) {
+		_, err := route.KV.Txn(ctx, &pb.TxnRequest{}, authToken.Attach()...)
 		return struct{}{}, failure.Error(err)
 	})
+
+	// Only the clock can tell: etcd rejects a dead auth token at the request's deadline, and that
+	// rejection may arrive before the client's own timer fires.
 	return time.Now().Before(limit.Deadline)
 }
 
-// respondsWithoutAuthToken is like respondsWith for a login without a user name. It tries every member,
-// because probes carry the auth token, and can't show which member is bad if that is dead.
+// respondsWithoutAuthToken is like [Session.respondsWith] for a login without a user name.
 func (s *Session) respondsWithoutAuthToken() bool {
 	ctx, cancel := context.WithTimeout(markRetried(s.config.Life), checkTimeout)
 	defer cancel()
+
+	// Try every member. Probes carry the auth token, so if it is dead, they can't show which member
+	// is bad.
 	var responded atomic.Bool
 	routes := s.config.Members.Routes()
-	syncutil.ForEach(routes, len(routes), func(on *member.Route) {
-		s.config.Members.Sent()
-		_, err := on.Auth.Authenticate(ctx, &pb.AuthenticateRequest{}, grpc.WaitForReady(true))
-		if failure.WrongEndpoint(err) {
-			return
-		}
-		if err == nil || ctx.Err() == nil && !failure.Classify(failure.Error(err)).Transient {
+	syncutil.ForEach(routes, len(routes), func(route *member.Route) {
+		if s.respondsToEmptyLogin(ctx, route) {
 			responded.Store(true)
-			cancel()
+			cancel() // one response is enough
 		}
 	})
 	return responded.Load()
+}
+
+// respondsToEmptyLogin reports whether a member processes a login without a user name.
+func (s *Session) respondsToEmptyLogin(ctx context.Context, route *member.Route) bool {
+	s.config.Members.Sent()
+	_, err := route.Auth.Authenticate(ctx, &pb.AuthenticateRequest{}, grpc.WaitForReady(true))
+	if err == nil {
+		return true
+	}
+	if failure.WrongEndpoint(err) || ctx.Err() != nil {
+		return false // the error says nothing about the cluster
+	}
+
+	// A working member rejects this login with a permanent error.
+	class := failure.Classify(failure.Error(err))
+	return !class.Transient
 }
