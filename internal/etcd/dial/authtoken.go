@@ -62,9 +62,10 @@ var logins = struct {
 
 // sharedAuthTokenOf returns the auth token that all Sources of an etcd client with a password share.
 func sharedAuthTokenOf(etcd *clientv3.Client) *sharedAuthToken {
-	key := account{etcd.ActiveConnection(), etcd.Username}
+	key := account{conn: etcd.ActiveConnection(), user: etcd.Username}
 	logins.Lock()
 	defer logins.Unlock()
+
 	if shared := logins.byAccount[key]; shared != nil {
 		return shared
 	}
@@ -105,11 +106,18 @@ func withAuthTokenOf(etcd *clientv3.Client) []grpc.DialOption {
 		}
 	}
 	readJWT()
-	onStream := func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+	onStream := func(
+		ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
+		open grpc.Streamer, opts ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
 		readJWT()
 		return open(ctx, desc, cc, method, opts...)
 	}
-	return []grpc.DialOption{grpc.WithPerRPCCredentials(shared), grpc.WithChainStreamInterceptor(onStream)}
+
+	return []grpc.DialOption{
+		grpc.WithPerRPCCredentials(shared),
+		grpc.WithChainStreamInterceptor(onStream),
+	}
 }
 
 // jwtOf returns the Token field of an etcd client or a configuration. clientv3 has no such field

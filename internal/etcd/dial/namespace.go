@@ -23,24 +23,25 @@ var (
 // caller must add the prefix itself. The ordering package's wrapper can be bypassed safely, because
 // reads go to a quorum. Any other wrapper can't be emulated, and is reported as an error.
 func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
-	for v := reflect.ValueOf(cli.KV); ; {
-		switch {
-		case v.IsValid() && v.Type() == plainKVType:
-			return prefix, nil
-		case !v.IsValid() || v.Type() != orderingKVType && v.Type() != namespaceKVType || v.IsNil():
-			return "", fmt.Errorf("locker: etcd client's KV (%T) includes an unsupported wrapper that locker would bypass: "+
-				"call NewFromClient before you set the wrapper, and use WithPrefix if it adds a prefix", cli.KV)
+	for kv := reflect.ValueOf(cli.KV); !hasType(kv, plainKVType); kv = wrappedKV(kv) {
+		supported := hasType(kv, orderingKVType) || hasType(kv, namespaceKVType)
+		if !supported || kv.IsNil() {
+			return "", fmt.Errorf("locker: etcd client's KV (%T) includes an unsupported wrapper "+
+				"that locker would bypass: call NewFromClient before you set the wrapper, "+
+				"and use WithPrefix if it adds a prefix", cli.KV)
 		}
-		if v.Type() == namespaceKVType {
-			// The wrapper doesn't export its prefix. The innermost namespace's prefix comes first
-			// in a key.
-			pfx := v.Elem().FieldByName("pfx")
-			if pfx.Kind() != reflect.String {
-				return "", fmt.Errorf("locker: cannot read the namespace prefix of the etcd client (%T): pass the client without the namespace "+
-					"and use WithPrefix", cli.KV)
+
+		if hasType(kv, namespaceKVType) {
+			inner, ok := prefixOf(kv)
+			if !ok {
+				return "", fmt.Errorf("locker: cannot read the namespace prefix of the etcd client (%T): "+
+					"pass the client without the namespace and use WithPrefix", cli.KV)
 			}
-			prefix = pfx.String() + prefix
+			prefix = inner + prefix // the innermost namespace's prefix comes first in a key
 		}
-		v = v.Elem().Field(0).Elem() // the wrapped KV
 	}
+	return prefix, nil
 }
+
+// hasType reports whether v has type t. Unlike v.Type, it accepts the value of a nil interface.
+func hasType(v reflect.Value, t reflect.Type) bool { return v.IsValid() && v.Type() == t }

@@ -27,7 +27,8 @@ type opener struct {
 // scheme of their endpoint, unless the configuration's dial options set others.
 func newOpener(config clientv3.Config, transport credentials.TransportCredentials) *opener {
 	config.TLS = nil
-	config.DialOptions = append([]grpc.DialOption{grpc.WithTransportCredentials(transport)}, config.DialOptions...)
+	withTransport := grpc.WithTransportCredentials(transport)
+	config.DialOptions = append([]grpc.DialOption{withTransport}, config.DialOptions...)
 
 	config.Context = nil
 	config.Username, config.Password = "", ""
@@ -38,7 +39,7 @@ func newOpener(config clientv3.Config, transport credentials.TransportCredential
 
 	// Most connections have no stream, and etcd closes such a connection if it pings.
 	config.PermitWithoutStream = false
-	return &opener{config}
+	return &opener{config: config}
 }
 
 // open starts to connect to an endpoint.
@@ -63,10 +64,16 @@ func (o *opener) open(endpoint string) (member.Connection, error) {
 	return connectionOf(etcd.ActiveConnection(), etcd.Close), nil
 }
 
-func connectionOf(cc *grpc.ClientConn, close func() error) member.Connection {
+// connectionOf returns etcd's services on cc. closeConn is nil if the program owns the connection.
+func connectionOf(cc *grpc.ClientConn, closeConn func() error) member.Connection {
 	return member.Connection{
-		KV: pb.NewKVClient(cc), Lease: pb.NewLeaseClient(cc), Watch: pb.NewWatchClient(cc), Auth: pb.NewAuthClient(cc), Cluster: pb.NewClusterClient(cc),
-		GRPC: cc, Close: close,
+		KV:      pb.NewKVClient(cc),
+		Lease:   pb.NewLeaseClient(cc),
+		Watch:   pb.NewWatchClient(cc),
+		Auth:    pb.NewAuthClient(cc),
+		Cluster: pb.NewClusterClient(cc),
+		GRPC:    cc,
+		Close:   closeConn,
 	}
 }
 
@@ -85,7 +92,9 @@ func transportFor(config clientv3.Config) credentials.TransportCredentials {
 // withoutBlock removes grpc.WithBlock and the options that imply it, which would make a connection
 // to a member that is down hold up all others. It reports whether there were any. Options are
 // opaque, so it passes them to a function such as [canceledDial], which fails only if they block.
-func withoutBlock(options []grpc.DialOption, try func(...grpc.DialOption) error) (rest []grpc.DialOption, found bool) {
+func withoutBlock(
+	options []grpc.DialOption, try func(...grpc.DialOption) error,
+) (rest []grpc.DialOption, found bool) {
 	if len(options) == 0 || try(options...) == nil {
 		return options, false
 	}
@@ -95,10 +104,11 @@ func withoutBlock(options []grpc.DialOption, try func(...grpc.DialOption) error)
 		return options, false
 	}
 
-	rest = slices.DeleteFunc(slices.Clone(options), func(option grpc.DialOption) bool {
+	blocks := func(option grpc.DialOption) bool {
 		err := try(option)
 		return err != nil && strings.Contains(err.Error(), context.Canceled.Error())
-	})
+	}
+	rest = slices.DeleteFunc(slices.Clone(options), blocks)
 	return rest, len(rest) < len(options)
 }
 
@@ -107,7 +117,9 @@ func canceledDial(options ...grpc.DialOption) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
 	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
-	nowhere := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.ErrUnsupported })
+	nowhere := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+		return nil, errors.ErrUnsupported
+	})
 	options = slices.Concat([]grpc.DialOption{plaintext}, options, []grpc.DialOption{nowhere})
 
 	cc, err := grpc.DialContext(ctx, "passthrough:///none", options...) //lint:ignore SA1019 clientv3 before 3.7 uses it

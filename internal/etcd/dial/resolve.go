@@ -56,33 +56,47 @@ func newResolver() *resolver {
 // resolve returns a host's addresses, starting with a different one on each call. One host name may
 // resolve to all members, and always dialing the first address could keep reaching a frozen one.
 func (r *resolver) resolve(ctx context.Context, name, port string) (addresses []string, err error) {
-	hosts := []string{name}
-	if _, notIP := netip.ParseAddr(name); notIP != nil && name != "" {
-		if hosts, err = r.addressesOf(ctx, name); err != nil {
+	ips := []string{name}
+	if needsLookup(name) {
+		ips, err = r.addressesOf(ctx, name)
+		if err != nil {
 			return nil, err
 		}
 	}
-	first := r.dials.Add(1) % uint32(len(hosts))
-	for _, h := range slices.Concat(hosts[first:], hosts[:first]) {
-		addresses = append(addresses, net.JoinHostPort(h, port))
+
+	first := r.dials.Add(1) % uint32(len(ips))
+	rotated := slices.Concat(ips[first:], ips[:first])
+	for _, ip := range rotated {
+		addresses = append(addresses, net.JoinHostPort(ip, port))
 	}
 	return addresses, nil
+}
+
+// needsLookup reports whether name is neither an IP address nor empty, which means the local host.
+func needsLookup(name string) bool {
+	_, err := netip.ParseAddr(name)
+	return err != nil && name != ""
 }
 
 // addressesOf returns at least one address, or an error. If DNS is slow or unreachable, the result
 // is that of an earlier lookup.
 func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, error) {
-	h, l, wait := r.ensureLookup(name)
+	h, running, wait := r.ensureLookup(name)
 	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
-	err := fmt.Errorf("DNS lookup of %s is taking over %v", name, wait)
+
+	var err error
 	select {
-	case <-l.done:
-		err = l.err
+	case <-running.done:
+		err = running.err
 	case <-ctx.Done():
+		err = fmt.Errorf("DNS lookup of %s is taking over %v", name, wait)
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// The error matters only if there are no earlier addresses to fall back on.
 	if len(h.addresses) == 0 {
 		return nil, err
 	}
@@ -95,10 +109,12 @@ func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, erro
 // The lookup's goroutine may outlive the client, because the next dial needs its result even if
 // that dial belongs to a new client. Each name has at most one such goroutine, which exits within
 // lookupTimeout.
-func (r *resolver) ensureLookup(name string) (h *host, l *lookup, wait time.Duration) {
+func (r *resolver) ensureLookup(name string) (h *host, running *lookup, wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if h = r.hosts[name]; h == nil {
+
+	h = r.hosts[name]
+	if h == nil {
 		h = &host{}
 		r.hosts[name] = h
 	}
@@ -119,9 +135,14 @@ func (r *resolver) runLookup(name string, h *host) {
 	if err == nil && len(addresses) == 0 {
 		err = &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if dns, ok := errors.AsType[*net.DNSError](err); err == nil || ok && dns.IsNotFound {
+
+	// Only a definite result replaces the addresses, so they survive a DNS outage.
+	dnsErr, ok := errors.AsType[*net.DNSError](err)
+	notFound := ok && dnsErr.IsNotFound
+	if err == nil || notFound {
 		h.addresses = slices.Sorted(slices.Values(addresses)) // DNS may shuffle them
 	}
 	if err != nil {
