@@ -32,7 +32,7 @@ func openPEM(path string, earlier ...pemFile) (pemFile, error) {
 		}
 	}
 	text, mode, err := userfile.Read(path, maxPEM)
-	return pemFile{path, text, !mode.IsRegular()}, err
+	return pemFile{path: path, text: text, piped: !mode.IsRegular()}, err
 }
 
 // reread returns f with the file's current contents.
@@ -55,22 +55,31 @@ var encryptedKey = regexp.MustCompile(`BEGIN ENCRYPTED PRIVATE KEY|Proc-Type: 4,
 // explain appends to err why the files could not be parsed, if it can tell.
 func explain(err error, files ...pemFile) error {
 	for _, f := range files {
-		var cause string
-		switch text := string(f.bytes()); {
-		case userfile.IsUTF16(text):
-			cause = "is encoded as UTF-16; save it as UTF-8"
-		case strings.HasPrefix(text, "\x30") && !strings.Contains(text, "-----BEGIN"): // an ASN.1 sequence
-			cause = "is in a binary format such as DER or PKCS #12; convert it to PEM"
-		case encryptedKey.MatchString(text):
-			cause = "contains an encrypted key, which is not supported; decrypt it with openssl pkey"
-		case strings.Contains(text, "-----BEGIN") && !hasBlock(text):
-			cause = "is not valid PEM; check that it is complete, has its line breaks, and is not indented"
-		default:
-			continue
+		if problem := f.formatProblem(); problem != "" {
+			return fmt.Errorf("%w: %s %s", err, f.path, problem)
 		}
-		return fmt.Errorf("%w: %s %s", err, f.path, cause)
 	}
 	return err
+}
+
+// formatProblem describes a common mistake in the file's format, or returns "" if it finds none.
+func (f pemFile) formatProblem() string {
+	const asn1Sequence = "\x30" // the first byte of a binary certificate or key
+
+	text := string(f.bytes())
+	hasBeginLine := strings.Contains(text, "-----BEGIN")
+	switch {
+	case userfile.IsUTF16(text):
+		return "is encoded as UTF-16; save it as UTF-8"
+	case strings.HasPrefix(text, asn1Sequence) && !hasBeginLine:
+		return "is in a binary format such as DER or PKCS #12; convert it to PEM"
+	case encryptedKey.MatchString(text):
+		return "contains an encrypted key, which is not supported; decrypt it with openssl pkey"
+	case hasBeginLine && !hasBlock(text):
+		return "is not valid PEM; check that it is complete, has its line breaks, and is not indented"
+	default:
+		return ""
+	}
 }
 
 func hasBlock(text string) bool {

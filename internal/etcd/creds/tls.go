@@ -23,20 +23,27 @@ import (
 // config must have an endpoint. If the first one starts with http://, the files are checked but not
 // used.
 func UseCertificates(config *clientv3.Config, ca, cert, key string) error {
-	files := tlsFiles{base: cmp.Or(config.TLS, &tls.Config{}).Clone()}
+	base := cmp.Or(config.TLS, &tls.Config{})
+	files := tlsFiles{base: base.Clone()}
 	for i, path := range []string{ca, cert, key} {
-		var err error
-		if files.pem[i], err = openPEM(path, files.pem[:i]...); err != nil {
+		earlier := files.pem[:i]
+		file, err := openPEM(path, earlier...)
+		if err != nil {
 			return err
 		}
+		files.pem[i] = file
 	}
+
 	initial, err := files.parse()
 	if err != nil {
 		return err
 	}
-	if scheme, _, _ := strings.Cut(config.Endpoints[0], "://"); strings.EqualFold(scheme, "http") {
-		return nil
+
+	scheme, _, _ := strings.Cut(config.Endpoints[0], "://")
+	if strings.EqualFold(scheme, "http") {
+		return nil // as in clientv3, the first endpoint decides for all of them
 	}
+
 	files.TransportCredentials = credentials.NewTLS(initial)
 	config.DialOptions = append(slices.Clip(config.DialOptions), grpc.WithTransportCredentials(files))
 	return nil
@@ -51,36 +58,54 @@ type tlsFiles struct {
 	base                             *tls.Config // all other TLS settings
 }
 
-func (f tlsFiles) ClientHandshake(ctx context.Context, server string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	for i := range f.pem { // f is a copy, so concurrent handshakes don't interfere
-		var err error
-		if f.pem[i], err = f.pem[i].reread(); err != nil {
+// ClientHandshake does a TLS handshake with the current contents of the files.
+func (f tlsFiles) ClientHandshake(
+	ctx context.Context, server string, conn net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	for i := range f.pem {
+		file, err := f.pem[i].reread()
+		if err != nil {
 			return nil, nil, err
 		}
+		f.pem[i] = file // f is a copy, so concurrent handshakes don't interfere
 	}
+
 	config, err := f.parse()
 	if err != nil {
 		return nil, nil, err
 	}
-	return credentials.NewTLS(config).ClientHandshake(ctx, cmp.Or(config.ServerName, server), conn)
+
+	if config.ServerName != "" {
+		server = config.ServerName
+	}
+	return credentials.NewTLS(config).ClientHandshake(ctx, server, conn)
 }
 
 func (f tlsFiles) Clone() credentials.TransportCredentials { return f }
 
+// parse returns the base configuration with the certificates from the files, as they were last read.
 func (f tlsFiles) parse() (*tls.Config, error) {
-	config, ca, cert, key := f.base.Clone(), f.pem[0], f.pem[1], f.pem[2]
+	config := f.base.Clone()
+
+	ca := f.pem[0]
 	if ca.path != "" {
 		config.RootCAs = x509.NewCertPool()
-		if !config.RootCAs.AppendCertsFromPEM(ca.bytes()) {
-			return nil, explain(fmt.Errorf("no certificates found in %s", ca.path), ca)
+		found := config.RootCAs.AppendCertsFromPEM(ca.bytes())
+		if !found {
+			err := fmt.Errorf("no certificates found in %s", ca.path)
+			return nil, explain(err, ca)
 		}
 	}
+
+	cert, key := f.pem[1], f.pem[2]
 	if cert.path != "" {
 		pair, err := tls.X509KeyPair(cert.bytes(), key.bytes())
 		if err != nil {
-			return nil, explain(fmt.Errorf("%s and %s: %w", cert.path, key.path, err), cert, key)
+			err = fmt.Errorf("%s and %s: %w", cert.path, key.path, err)
+			return nil, explain(err, cert, key)
 		}
-		config.Certificates, config.GetClientCertificate = []tls.Certificate{pair}, nil
+		config.Certificates = []tls.Certificate{pair}
+		config.GetClientCertificate = nil // it would take precedence
 	}
 	return config, nil
 }
