@@ -32,8 +32,6 @@ type clusterIdentity struct {
 }
 
 // observeCluster checks the cluster ID in a response, and returns the current conflict, if any.
-// After a TTL without any response, all leases have expired, so the client accepts a new ID: an
-// operator may have restored a backup.
 func (c *Checker) observeCluster(id uint64) error {
 	if id == 0 {
 		return nil
@@ -50,21 +48,42 @@ func (c *Checker) observeCluster(id uint64) error {
 func (ci *clusterIdentity) observe(id uint64, ttl time.Duration, h *history) (lost, conflict error) {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
-	switch {
-	case ci.id == 0 || id == ci.id:
-	case ci.conflict != nil:
-		ci.soleFor, ci.countedTo = 0, time.Now()
-	case ttl > 0 && time.Since(ci.lastSeen) > ttl:
+
+	if ci.id != 0 && id != ci.id {
+		lost = ci.observeChangeLocked(id, ttl, h)
+	}
+	ci.id = id
+	ci.lastSeen = time.Now()
+	return lost, ci.conflict
+}
+
+// observeChangeLocked handles a cluster ID that differs from the one in the previous response. It
+// returns the error to pass to Config.OnDataLost, if any.
+func (ci *clusterIdentity) observeChangeLocked(id uint64, ttl time.Duration, h *history) (lost error) {
+	if ci.conflict != nil {
+		// Both clusters are still responding, and the conflict has already been reported.
+		ci.restartSettlingLocked()
+		return nil
+	}
+
+	if ttl > 0 && time.Since(ci.lastSeen) > ttl {
+		// After a TTL without any response, all leases have expired, so accept the new ID: an
+		// operator may have restored a backup.
 		lost = fmt.Errorf("%w: from cluster %x to %x", failure.ErrRolledBack, ci.id, id)
 		h.reset()
-	default:
-		ci.conflict = fmt.Errorf("%w: %x and %x", failure.ErrTwoClusters, ci.id, id)
-		ci.soleFor, ci.countedTo = 0, time.Now()
-		ci.original = ci.id
-		lost = ci.conflict
+		return lost
 	}
-	ci.id, ci.lastSeen = id, time.Now()
-	return lost, ci.conflict
+
+	ci.conflict = fmt.Errorf("%w: %x and %x", failure.ErrTwoClusters, ci.id, id)
+	ci.restartSettlingLocked()
+	ci.original = ci.id
+	return ci.conflict
+}
+
+// restartSettlingLocked restarts the wait for a TTL in which only one cluster responds.
+func (ci *clusterIdentity) restartSettlingLocked() {
+	ci.soleFor = 0
+	ci.countedTo = time.Now()
 }
 
 // observeSharedID records that an endpoint belongs to another cluster with the same ID, and returns
@@ -108,16 +127,23 @@ func (c *Checker) Settle() bool {
 func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, permanent bool) {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
+
 	if ci.sharedID {
 		return nil, true
 	}
+
+	// Time counts only while a cluster responds, because silence doesn't show which one remains.
 	now := time.Now()
-	if !ci.lastSeen.Before(ci.lastCheck) { // a member has responded since the last checks
+	respondedSinceChecks := !ci.lastSeen.Before(ci.lastCheck)
+	if respondedSinceChecks {
 		// Cap the step, so that a process pause doesn't count: no checks were sent during it.
-		ci.soleFor += min(now.Sub(ci.countedTo), 2*checkInterval)
+		const maxStep = 2 * checkInterval
+		ci.soleFor += min(now.Sub(ci.countedTo), maxStep)
 	}
 	ci.countedTo = now
-	if ci.conflict == nil || ttl <= 0 || ci.soleFor <= ttl {
+
+	leasesExpired := ttl > 0 && ci.soleFor > ttl
+	if ci.conflict == nil || !leasesExpired {
 		return nil, false
 	}
 

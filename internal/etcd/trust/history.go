@@ -27,7 +27,8 @@ type history struct {
 func (h *history) reset() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.term, h.revision = 0, 0
+	h.term = 0
+	h.revision = 0
 	h.restores++
 }
 
@@ -47,10 +48,18 @@ func (h *history) observeTerm(term uint64) error {
 func (h *history) observeQuorum(sent Moment, header *pb.ResponseHeader) (rolledBack bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.term == sent.term {
+		// A quorum's term decreases only if an operator restores the cluster, so even a lower term
+		// replaces the recorded one.
 		h.term = header.GetRaftTerm()
+	} else {
+		// The term has changed since the request was sent, so a response with a lower one is merely
+		// late. Lowering the term would make the client trust a deposed etcd leader again.
+		h.term = max(h.term, header.GetRaftTerm())
 	}
-	h.term = max(h.term, header.GetRaftTerm())
+
+	// If there has been a restore since the request was sent, the lower revision is no news.
 	rolledBack = sent.Lags(header) && sent.restores == h.restores
 	if rolledBack {
 		h.restores++
@@ -74,7 +83,7 @@ func (c *Checker) Now() Moment {
 	h := &c.history
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return Moment{c, h.restores, h.revision, h.term}
+	return Moment{checker: c, restores: h.restores, revision: h.revision, term: h.term}
 }
 
 // Revision returns the highest revision that was known to be committed at m.
@@ -95,38 +104,37 @@ func (m Moment) Committed(revision int64) {
 }
 
 // Lags reports whether a response's revision is lower than the one known to be committed at m.
-func (m Moment) Lags(h *pb.ResponseHeader) bool {
-	return h.GetRevision() > 0 && h.GetRevision() < m.revision
+func (m Moment) Lags(header *pb.ResponseHeader) bool {
+	return header.GetRevision() > 0 && header.GetRevision() < m.revision
 }
 
 // Observe records the cluster ID and Raft term in a response header. It returns
 // [failure.ErrStaleLeader] if the term is lower than in an earlier response, which happens when a
 // paused etcd leader hasn't yet noticed that it was deposed. It returns [Checker.Conflict] if the
 // endpoints belong to more than one cluster.
-func (c *Checker) Observe(h *pb.ResponseHeader) error {
-	if err := c.observeCluster(h.GetClusterId()); err != nil {
+func (c *Checker) Observe(header *pb.ResponseHeader) error {
+	if err := c.observeCluster(header.GetClusterId()); err != nil {
 		return err
 	}
-	return c.history.observeTerm(h.GetRaftTerm())
+	return c.history.observeTerm(header.GetRaftTerm())
 }
 
 // ObserveQuorum is like [Checker.Observe], but for the response to a request that went through
 // Raft. sent is the request's [Moment]. etcd applies such a request after everything it has already
 // committed. A response with a lower revision than the Moment therefore proves a rollback, which is
 // reported to Config.OnDataLost.
-//
-// A quorum's term decreases only if an operator restores the cluster, so a lower term replaces the
-// recorded one. The exception is when the recorded term has changed since the request was sent: the
-// response is then merely late, and lowering the term would make the client trust a deposed etcd
-// leader again.
-func (c *Checker) ObserveQuorum(sent Moment, h *pb.ResponseHeader) error {
-	if err := c.observeCluster(h.GetClusterId()); err != nil {
+func (c *Checker) ObserveQuorum(sent Moment, header *pb.ResponseHeader) error {
+	if err := c.observeCluster(header.GetClusterId()); err != nil {
 		return err
 	}
-	if c.history.observeQuorum(sent, h) {
-		c.config.OnDataLost(fmt.Errorf("%w: from revision %d to %d", failure.ErrRolledBack, sent.revision, h.GetRevision()))
+
+	revision := header.GetRevision()
+	rolledBack := c.history.observeQuorum(sent, header)
+	if rolledBack {
+		lost := fmt.Errorf("%w: from revision %d to %d", failure.ErrRolledBack, sent.revision, revision)
+		c.config.OnDataLost(lost)
 	}
-	sent.Committed(h.GetRevision())
+	sent.Committed(revision)
 	return nil
 }
 
@@ -137,11 +145,17 @@ const historyCheckTimeout = time.Minute
 // response lacks a revision that was known to be committed at m, either the member is lagging or
 // the cluster was rolled back. To find out which, CheckHistory sends a request through Raft in the
 // background, unless one is already in flight.
-func (m Moment) CheckHistory(h *pb.ResponseHeader) {
-	c := m.checker
-	if !m.Lags(h) || !c.history.checking.CompareAndSwap(false, true) {
+func (m Moment) CheckHistory(header *pb.ResponseHeader) {
+	if !m.Lags(header) {
 		return
 	}
+
+	c := m.checker
+	claimed := c.history.checking.CompareAndSwap(false, true)
+	if !claimed {
+		return
+	}
+
 	c.config.Tasks.Go(func() {
 		defer c.history.checking.Store(false)
 		ctx, cancel := context.WithTimeout(c.config.Life, historyCheckTimeout)

@@ -23,15 +23,20 @@ import (
 // after a member has rejected its auth token, and whenever it reconnects. Clusters that share an ID
 // are detected only by the first check, and only if they accept each other's auth tokens.
 const (
-	// verifyWait is how long [Checker.Verify] waits for an unresponsive member. Verify waits longer
-	// if the client's other requests are slow too.
-	verifyWait = 500 * time.Millisecond
+	// verifyWait is how long [Checker.Verify] waits for an unresponsive member. If the client's other
+	// requests are slow too, it waits for verifyDelays times [member.Set.Delay].
+	verifyWait   = 500 * time.Millisecond
+	verifyDelays = 4
 
 	// checkInterval is the shortest time between two checks of all endpoints.
 	checkInterval = time.Second
 
 	// checkTimeout is how long a member may take to respond to an identity check.
 	checkTimeout = time.Minute
+
+	// minDisagreements is how many times in a row two members must disagree about a lease before the
+	// client concludes that they belong to different clusters.
+	minDisagreements = 3
 )
 
 // Verify must be called with each newly granted lease before it is used. The first call checks that
@@ -45,16 +50,8 @@ func (c *Checker) Verify(ctx context.Context, deadline time.Time, lease int64) e
 	if len(routes) < 2 {
 		return nil
 	}
-	c.verifying.Do(func() {
-		wait := min(max(verifyWait, 4*c.config.Members.Delay()), time.Until(deadline)/2)
-		waiting, done := context.WithTimeout(c.config.Life, wait)
-		c.verified = waiting.Done()
-		c.config.Tasks.Go(func() {
-			defer done()
-			witnesses := make(chan *member.Route, len(routes))
-			c.checkEach(routes, func(ctx context.Context, on *member.Route) { c.checkLease(ctx, on, lease, witnesses) })
-		})
-	})
+
+	c.verifying.Do(func() { c.startVerifying(routes, deadline, lease) })
 	select {
 	case <-c.verified:
 	case <-ctx.Done():
@@ -62,18 +59,45 @@ func (c *Checker) Verify(ctx context.Context, deadline time.Time, lease int64) e
 	return c.Conflict()
 }
 
+// startVerifying checks in the background that every route's member knows the lease. It sets
+// c.verified to a channel that is closed when the checks are done or have taken too long.
+func (c *Checker) startVerifying(routes []*member.Route, deadline time.Time, lease int64) {
+	wait := max(verifyWait, verifyDelays*c.config.Members.Delay())
+	wait = min(wait, time.Until(deadline)/2) // leaves the caller time to use the lease
+
+	// This context limits only the callers' wait. The checks continue after it.
+	waiting, stopWaiting := context.WithTimeout(c.config.Life, wait)
+	c.verified = waiting.Done()
+
+	c.config.Tasks.Go(func() {
+		defer stopWaiting()
+		witnesses := make(chan *member.Route, len(routes))
+		c.checkEach(routes, func(ctx context.Context, route *member.Route) {
+			c.checkLease(ctx, route, lease, witnesses)
+		})
+	})
+}
+
 // Recheck compares the cluster IDs of all endpoints in the background, at most once a second.
 func (c *Checker) Recheck() {
-	if routes := c.config.Members.Routes(); (len(routes) > 1 || c.Conflict() != nil) && c.cluster.beginChecks() {
+	// A single endpoint gets every request, so it needs checks only during a conflict: it may be a
+	// load balancer in front of both clusters.
+	routes := c.config.Members.Routes()
+	if len(routes) < 2 && c.Conflict() == nil {
+		return
+	}
+
+	due := c.cluster.beginChecks()
+	if due {
 		c.config.Tasks.Go(func() { c.checkEach(routes, c.checkID) })
 	}
 }
 
 // CheckRoute checks the cluster ID of one endpoint in the background. A single endpoint needs no
 // check, because it gets every request.
-func (c *Checker) CheckRoute(on *member.Route) {
+func (c *Checker) CheckRoute(route *member.Route) {
 	if len(c.config.Members.Routes()) > 1 {
-		c.config.Tasks.Go(func() { c.checkEach([]*member.Route{on}, c.checkID) })
+		c.config.Tasks.Go(func() { c.checkEach([]*member.Route{route}, c.checkID) })
 	}
 }
 
@@ -82,10 +106,10 @@ func (c *Checker) checkEach(routes []*member.Route, check func(context.Context, 
 	ctx, cancel := context.WithTimeout(c.config.Life, checkTimeout)
 	defer cancel()
 	var checks sync.WaitGroup
-	for _, on := range routes {
+	for _, route := range routes {
 		checks.Go(func() {
-			if c.config.Members.Connected(ctx, on) {
-				check(ctx, on)
+			if c.config.Members.Connected(ctx, route) {
+				check(ctx, route)
 			}
 		})
 	}
@@ -94,15 +118,19 @@ func (c *Checker) checkEach(routes []*member.Route, check func(context.Context, 
 
 // checkID checks a member's cluster ID, without an auth token. It asks for a watch, which is the
 // only request that etcd rejects with a header.
-func (c *Checker) checkID(ctx context.Context, on *member.Route) {
+func (c *Checker) checkID(ctx context.Context, route *member.Route) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stream, err := on.Watch.Watch(ctx)
+	stream, err := route.Watch.Watch(ctx)
 	if err != nil {
 		return
 	}
+
 	create := &pb.WatchCreateRequest{Key: []byte{0}}
-	stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}) // Recv reports a failure
+	req := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
+	stream.Send(req) // a failure surfaces in Recv
+
+	// After a failure, the ID is 0, which observeCluster ignores.
 	resp, _ := stream.Recv()
 	c.observeCluster(resp.GetHeader().GetClusterId()) // reports a conflict to OnDataLost
 }
@@ -110,38 +138,52 @@ func (c *Checker) checkID(ctx context.Context, on *member.Route) {
 // checkLease checks that a member knows a lease. If it does, its route is sent to the witnesses
 // channel, so that the checks of other members can ask it whether the lease is still alive. On a
 // healthy cluster, none of the requests fails.
-func (c *Checker) checkLease(ctx context.Context, on *member.Route, lease int64, witnesses chan *member.Route) {
+func (c *Checker) checkLease(
+	ctx context.Context, route *member.Route, lease int64, witnesses chan *member.Route,
+) {
 	began := time.Now()
-	resp, err := c.timeToLive(ctx, on, lease)
+	resp, err := c.timeToLive(ctx, route, lease)
 	if err != nil {
 		if failure.AuthTokenRejected(err) {
-			c.checkID(ctx, on)
+			c.checkID(ctx, route) // another cluster would reject it, and errors carry no ID
 		}
 		return
 	}
-	c.config.Members.Measure(on, time.Since(began))
-	switch {
-	case c.observeCluster(resp.Header.GetClusterId()) != nil:
-	case resp.TTL >= 0:
-		witnesses <- on
-	case c.confirmMissing(ctx, on, lease, witnesses):
-		c.config.OnDataLost(c.cluster.observeSharedID())
+	c.config.Members.Measure(route, time.Since(began))
+
+	conflict := c.observeCluster(resp.Header.GetClusterId())
+	if conflict != nil {
+		return // already reported to OnDataLost
+	}
+	if knowsLease(resp) {
+		witnesses <- route
+		return
+	}
+
+	// The member has the right cluster ID, but not the lease.
+	if c.confirmMissing(ctx, route, lease, witnesses) {
+		conflict = c.cluster.observeSharedID()
+		c.config.OnDataLost(conflict)
 	}
 }
 
-func (c *Checker) timeToLive(ctx context.Context, on *member.Route, lease int64) (*pb.LeaseTimeToLiveResponse, error) {
-	resp, err := on.Lease.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: lease}, c.config.AuthToken()...)
+// knowsLease reports whether a member has found the lease. If it hasn't, etcd reports a TTL of -1.
+func knowsLease(resp *pb.LeaseTimeToLiveResponse) bool { return resp.TTL >= 0 }
+
+// timeToLive asks one member about a lease, without retries.
+func (c *Checker) timeToLive(
+	ctx context.Context, route *member.Route, lease int64,
+) (*pb.LeaseTimeToLiveResponse, error) {
+	req := &pb.LeaseTimeToLiveRequest{ID: lease}
+	resp, err := route.Lease.LeaseTimeToLive(ctx, req, c.config.AuthToken()...)
 	return resp, failure.Error(err)
 }
 
 // confirmMissing reports whether a member that didn't find the lease belongs to another cluster. It
-// rules out the other explanations:
-//
-//   - The member is lagging, and the lease was granted a moment ago. A linearizable read before
-//     each question makes the member catch up.
-//   - The lease has expired, or a late duplicate of its grant has brought it back. The member and a
-//     witness are asked in turn, and must disagree three times in a row.
-func (c *Checker) confirmMissing(ctx context.Context, on *member.Route, lease int64, witnesses chan *member.Route) bool {
+// needs a witness, which is a member that did find the lease. If a request fails, it reports false.
+func (c *Checker) confirmMissing(
+	ctx context.Context, route *member.Route, lease int64, witnesses chan *member.Route,
+) bool {
 	var witness *member.Route
 	select {
 	case witness = <-witnesses:
@@ -149,18 +191,33 @@ func (c *Checker) confirmMissing(ctx context.Context, on *member.Route, lease in
 	case <-ctx.Done():
 		return false
 	}
-	read := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte{0}, CountOnly: true}}}
-	for range 3 {
-		_, err := on.KV.Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{read}}, c.config.AuthToken()...)
-		if err != nil && !errors.Is(failure.Error(err), rpctypes.ErrPermissionDenied) { // etcd checks permissions last
+
+	// The lease may have expired, and a late duplicate of its grant may have brought it back. So ask
+	// the member and the witness in turn, several times.
+	for range minDisagreements {
+		// A lagging member may not know a lease that was granted a moment ago.
+		caughtUp := c.catchUp(ctx, route)
+		if !caughtUp {
 			return false
 		}
-		if resp, err := c.timeToLive(ctx, on, lease); err != nil || resp.TTL >= 0 {
+
+		if resp, err := c.timeToLive(ctx, route, lease); err != nil || knowsLease(resp) {
 			return false
 		}
-		if resp, err := c.timeToLive(ctx, witness, lease); err != nil || resp.TTL < 0 {
+		if resp, err := c.timeToLive(ctx, witness, lease); err != nil || !knowsLease(resp) {
 			return false
 		}
 	}
 	return true
+}
+
+// catchUp sends a linearizable read, which makes a member catch up with its cluster, and reports
+// whether the member has done so.
+func (c *Checker) catchUp(ctx context.Context, route *member.Route) bool {
+	read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
+	op := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: read}}
+	_, err := route.KV.Txn(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{op}}, c.config.AuthToken()...)
+
+	// A denied read counts too, because etcd checks permissions last.
+	return err == nil || errors.Is(failure.Error(err), rpctypes.ErrPermissionDenied)
 }
