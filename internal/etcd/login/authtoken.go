@@ -11,14 +11,14 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd/member"
 )
 
-// A AuthToken is the outcome of a login. A nil AuthToken stands for a client that doesn't log in.
+// An AuthToken is the outcome of a login. A nil AuthToken stands for a client that doesn't log in.
 type AuthToken struct {
 	discarded  chan struct{}   // closed when the Session stops using the auth token
 	done       chan struct{}   // closed once the fields below are set
 	option     grpc.CallOption // attaches the auth token; nil if authentication was disabled
-	issuer     *member.Route
-	err        error
-	receivedAt time.Time // zero for Config.AuthToken
+	issuer     *member.Route   // where the login was sent; nil for Config.AuthToken
+	err        error           // why the login failed
+	receivedAt time.Time       // zero for Config.AuthToken
 }
 
 func newAuthToken() *AuthToken {

@@ -21,7 +21,8 @@ import (
 
 type retriedKey struct{}
 
-// markRetried returns a context whose logins [Retry] leaves alone, because they are already being retried.
+// markRetried returns a context whose logins [Retry] leaves alone, because they are already being
+// retried.
 func markRetried(ctx context.Context) context.Context {
 	return context.WithValue(ctx, retriedKey{}, true)
 }

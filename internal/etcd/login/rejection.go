@@ -21,17 +21,18 @@ const (
 	// resetGraceAfter is how long an auth token must last to end such a series of rejections.
 	resetGraceAfter = 2 * maxGrace
 
-	// A client without a password retries rejected credentials for at least minRejected, as long as
-	// clientv3 does. It then gives up once etcd has rejected enough requests in a row. An old
-	// revision needs many more than an invalid auth token, because it also hits valid credentials.
+	// A client without a password retries rejected credentials for at least minRejectionPeriod, as
+	// long as clientv3 does. It then gives up once etcd has rejected enough requests in a row. An
+	// old revision needs many more than an invalid auth token, because it also hits valid
+	// credentials.
 	minRejectionPeriod = 2500 * time.Millisecond
 	maxInvalid         = 10
 	maxOldRevisions    = 100
 )
 
 // Check converts the error of a request or stream with [failure.Error]. The other arguments are
-// its auth token and its route. If etcd has rejected the auth token, Check discards that and makes
-// the error transient.
+// its auth token and its route. If etcd has rejected the auth token, Check makes the error
+// transient, and usually discards the auth token so that the retry logs in.
 func (s *Session) Check(used *AuthToken, route *member.Route, err error) error {
 	err = failure.Error(err)
 	if used == nil {
@@ -50,8 +51,8 @@ func (s *Session) Check(used *AuthToken, route *member.Route, err error) error {
 		return err
 	}
 
-	// The retry joins the next login at once, because a new auth token may be short-lived: every
-	// change to users or roles invalidates a JWT.
+	// The retry joins the next login immediately, because a new auth token may be short-lived:
+	// every change to users or roles invalidates a JWT.
 	err = failure.Retryable(err, used.discarded)
 
 	if used != s.Known() {
@@ -83,7 +84,8 @@ func (s *Session) discardAfterGrace(rejected *AuthToken, route *member.Route) {
 		}
 
 	case age >= s.grace && route == rejected.issuer:
-		// The issuer can't be lagging. In case it rejects every new auth token, slow down the logins.
+		// The issuer can't be lagging. In case it rejects every new auth token, slow down the
+		// logins.
 		s.discardLocked()
 		s.grace = min(2*s.grace, maxGrace)
 	}
@@ -107,7 +109,7 @@ func (s *Session) checkWithoutLogin(err error) error {
 	var maxRejections int
 	switch {
 	case s.config.FixedJWT:
-		return err
+		return err // clientv3 doesn't retry with a configured JWT either
 	case errors.Is(err, rpctypes.ErrAuthOldRevision):
 		maxRejections = maxOldRevisions
 	case errors.Is(err, rpctypes.ErrInvalidAuthToken):

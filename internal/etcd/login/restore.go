@@ -86,7 +86,7 @@ func (s *Session) replaceIfDead() {
 // auth token whenever a request hangs. If it is dead, Guard cancels the request, and the retry logs
 // in.
 func (s *Session) Guard(ctx context.Context, authToken *AuthToken) (_ context.Context, done func()) {
-	inherited := authToken != nil && authToken.receivedAt.IsZero()
+	inherited := authToken != nil && authToken.receivedAt.IsZero() // it is Config.AuthToken
 	if !inherited || s.config.Members.HasHeard() {
 		return ctx, func() {}
 	}
