@@ -60,7 +60,8 @@ var logins = struct {
 	byAccount map[account]*sharedAuthToken // guarded by the mutex
 }{byAccount: map[account]*sharedAuthToken{}}
 
-// sharedAuthTokenOf returns the auth token that all Sources of an etcd client with a password share.
+// sharedAuthTokenOf returns the auth token that all Sources of an etcd client with a password
+// share.
 func sharedAuthTokenOf(etcd *clientv3.Client) *sharedAuthToken {
 	key := account{conn: etcd.ActiveConnection(), user: etcd.Username}
 	logins.Lock()
@@ -95,7 +96,7 @@ func withAuthTokenOf(etcd *clientv3.Client) []grpc.DialOption {
 	shared := &sharedAuthToken{bundle: bundleOf(etcd)}
 	jwt := jwtOf(etcd)
 	if shared.bundle == nil && *jwt == "" {
-		return nil
+		return nil // the etcd client has no auth token
 	}
 
 	// The program may replace the JWT, and nothing guards that field. Like clientv3, read it at the
@@ -120,8 +121,8 @@ func withAuthTokenOf(etcd *clientv3.Client) []grpc.DialOption {
 	}
 }
 
-// jwtOf returns the Token field of an etcd client or a configuration. clientv3 has no such field
-// before 3.7, so the result then points to an unused, empty string.
+// jwtOf returns the exported Token field of an etcd client or a configuration. clientv3 has no such
+// field before 3.7, so the result then points to an unused, empty string.
 func jwtOf[T clientv3.Client | clientv3.Config](owner *T) *string {
 	field := reflect.ValueOf(owner).Elem().FieldByName("Token")
 	if !field.IsValid() {

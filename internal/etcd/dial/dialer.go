@@ -173,6 +173,7 @@ var errClosedWithoutResponse = errors.New("server closed the connection without 
 // connection.
 var errUnresponsive = errors.New("connection closed because the server was unresponsive")
 
+// Write hides the error if the server has closed the connection.
 func (c *conn) Write(p []byte) (int, error) {
 	n, err := c.Conn.Write(p)
 	if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) {

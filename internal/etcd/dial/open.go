@@ -26,10 +26,13 @@ type opener struct {
 // newOpener returns an opener whose connections have the given transport credentials, whatever the
 // scheme of their endpoint, unless the configuration's dial options set others.
 func newOpener(config clientv3.Config, transport credentials.TransportCredentials) *opener {
+	// Later options take precedence.
 	config.TLS = nil
 	withTransport := grpc.WithTransportCredentials(transport)
 	config.DialOptions = append([]grpc.DialOption{withTransport}, config.DialOptions...)
 
+	// The etcd client only provides a connection. The Source's user takes care of logins, retries,
+	// the list of endpoints and closing.
 	config.Context = nil
 	config.Username, config.Password = "", ""
 	config.DialTimeout = 0
@@ -116,6 +119,9 @@ func withoutBlock(
 func canceledDial(options ...grpc.DialOption) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	cancel()
+
+	// gRPC requires transport credentials, which the options may override. The dialer comes last,
+	// so that no option can cause a real connection.
 	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
 	nowhere := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
 		return nil, errors.ErrUnsupported

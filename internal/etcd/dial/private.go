@@ -7,7 +7,10 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// This file reads the private state of a program's etcd client. It never writes any.
+// This file reads the private state of a program's etcd client. It never writes any. No other
+// file may depend on the private fields of clientv3 or gRPC, which can change in any version.
+//
+// configOf and transportOf are generic only so that tests can pass types with other fields.
 
 // configOf returns the configuration that an etcd client was created with, except for its
 // endpoints. The configuration is private, so configOf returns nil if a version of clientv3 stores
@@ -44,6 +47,7 @@ func bundleOf(etcd *clientv3.Client) credentials.PerRPCCredentials {
 	type bundle interface {
 		PerRPCCredentials() credentials.PerRPCCredentials
 	}
+
 	b, _ := privateField[bundle](reflect.ValueOf(etcd).Elem(), "authTokenBundle")
 	if b == nil {
 		return nil

@@ -31,17 +31,19 @@ const (
 // repeats a lost query only after 5 s, which would prolong a short network outage.
 type resolver struct {
 	lookup func(ctx context.Context, host string) (addresses []string, err error)
-	dials  atomic.Uint32
+	dials  atomic.Uint32 // selects the address that a dial tries first
 
 	mu    sync.Mutex // guards hosts and their fields
 	hosts map[string]*host
 }
 
+// A host is what a resolver knows about one name.
 type host struct {
 	addresses []string // from the last lookup that had a definite result
 	running   *lookup  // nil if there is none
 }
 
+// A lookup is a DNS query, which all dials of its host share.
 type lookup struct {
 	done chan struct{} // closed once err and the host's addresses are set
 	err  error
@@ -103,8 +105,8 @@ func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, erro
 	return h.addresses, nil
 }
 
-// ensureLookup returns the running lookup of a name, and how long a dial should wait for it. It starts a
-// lookup if none is running.
+// ensureLookup returns the running lookup of a name, and how long a dial should wait for it. It
+// starts a lookup if none is running.
 //
 // The lookup's goroutine may outlive the client, because the next dial needs its result even if
 // that dial belongs to a new client. Each name has at most one such goroutine, which exits within
@@ -122,15 +124,18 @@ func (r *resolver) ensureLookup(name string) (h *host, running *lookup, wait tim
 		h.running = &lookup{done: make(chan struct{})}
 		go r.runLookup(name, h)
 	}
+
 	if len(h.addresses) > 0 {
 		return h, h.running, reuseAfter
 	}
 	return h, h.running, reportAfter
 }
 
+// runLookup performs h.running, and stores its result.
 func (r *resolver) runLookup(name string, h *host) {
 	ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
 	defer cancel()
+
 	addresses, err := r.lookup(ctx, name)
 	if err == nil && len(addresses) == 0 {
 		err = &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
@@ -145,6 +150,7 @@ func (r *resolver) runLookup(name string, h *host) {
 	if err == nil || notFound {
 		h.addresses = slices.Sorted(slices.Values(addresses)) // DNS may shuffle them
 	}
+
 	if err != nil {
 		h.running.err = fmt.Errorf("DNS error: %w", err)
 	}
