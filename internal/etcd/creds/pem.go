@@ -31,6 +31,7 @@ func openPEM(path string, earlier ...pemFile) (pemFile, error) {
 			return f, nil
 		}
 	}
+
 	text, mode, err := userfile.Read(path, maxPEM)
 	return pemFile{path: path, text: text, piped: !mode.IsRegular()}, err
 }

@@ -83,7 +83,8 @@ func (f tlsFiles) ClientHandshake(
 
 func (f tlsFiles) Clone() credentials.TransportCredentials { return f }
 
-// parse returns the base configuration with the certificates from the files, as they were last read.
+// parse returns the base configuration with the certificates from the files, as they were last
+// read.
 func (f tlsFiles) parse() (*tls.Config, error) {
 	config := f.base.Clone()
 
