@@ -34,8 +34,9 @@ type clusterIdentity struct {
 // observeCluster checks the cluster ID in a response, and returns the current conflict, if any.
 func (c *Checker) observeCluster(id uint64) error {
 	if id == 0 {
-		return nil
+		return nil // the response doesn't name its cluster
 	}
+
 	lost, conflict := c.cluster.observe(id, c.config.TTL, &c.history)
 	if lost != nil {
 		c.config.OnDataLost(lost)
@@ -116,6 +117,8 @@ func (c *Checker) Settle() bool {
 	if lost != nil {
 		c.config.OnDataLost(lost)
 	}
+
+	// Give both clusters a chance to respond before the next call.
 	c.config.Members.Redial()
 	c.Recheck()
 	return true
@@ -153,6 +156,8 @@ func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, pe
 		// rollback.
 		return nil, false
 	}
+
+	// The other cluster remains, so assume that an operator has restored a backup.
 	h.reset()
 	return fmt.Errorf("%w: only cluster %x is responding", failure.ErrRolledBack, ci.id), false
 }
@@ -161,6 +166,7 @@ func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, pe
 func (ci *clusterIdentity) beginChecks() bool {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
+
 	if time.Since(ci.lastCheck) < checkInterval {
 		return false
 	}

@@ -36,6 +36,7 @@ func (h *history) reset() {
 func (h *history) observeTerm(term uint64) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if term < h.term {
 		return failure.ErrStaleLeader
 	}
@@ -160,6 +161,6 @@ func (m Moment) CheckHistory(header *pb.ResponseHeader) {
 		defer c.history.checking.Store(false)
 		ctx, cancel := context.WithTimeout(c.config.Life, historyCheckTimeout)
 		defer cancel()
-		c.config.Commit(ctx)
+		c.config.Commit(ctx) // its response goes to ObserveQuorum, which reports a rollback
 	})
 }

@@ -23,8 +23,8 @@ import (
 // after a member has rejected its auth token, and whenever it reconnects. Clusters that share an ID
 // are detected only by the first check, and only if they accept each other's auth tokens.
 const (
-	// verifyWait is how long [Checker.Verify] waits for an unresponsive member. If the client's other
-	// requests are slow too, it waits for verifyDelays times [member.Set.Delay].
+	// verifyWait is how long [Checker.Verify] waits for an unresponsive member. If the client's
+	// other requests are slow too, it waits for verifyDelays times [member.Set.Delay].
 	verifyWait   = 500 * time.Millisecond
 	verifyDelays = 4
 
@@ -34,8 +34,8 @@ const (
 	// checkTimeout is how long a member may take to respond to an identity check.
 	checkTimeout = time.Minute
 
-	// minDisagreements is how many times in a row two members must disagree about a lease before the
-	// client concludes that they belong to different clusters.
+	// minDisagreements is how many times in a row two members must disagree about a lease before
+	// the client concludes that they belong to different clusters.
 	minDisagreements = 3
 )
 
@@ -105,6 +105,7 @@ func (c *Checker) CheckRoute(route *member.Route) {
 func (c *Checker) checkEach(routes []*member.Route, check func(context.Context, *member.Route)) {
 	ctx, cancel := context.WithTimeout(c.config.Life, checkTimeout)
 	defer cancel()
+
 	var checks sync.WaitGroup
 	for _, route := range routes {
 		checks.Go(func() {
@@ -121,6 +122,7 @@ func (c *Checker) checkEach(routes []*member.Route, check func(context.Context, 
 func (c *Checker) checkID(ctx context.Context, route *member.Route) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	stream, err := route.Watch.Watch(ctx)
 	if err != nil {
 		return
@@ -192,8 +194,8 @@ func (c *Checker) confirmMissing(
 		return false
 	}
 
-	// The lease may have expired, and a late duplicate of its grant may have brought it back. So ask
-	// the member and the witness in turn, several times.
+	// The lease may have expired, and a late duplicate of its grant may have brought it back. So
+	// ask the member and the witness in turn, several times.
 	for range minDisagreements {
 		// A lagging member may not know a lease that was granted a moment ago.
 		caughtUp := c.catchUp(ctx, route)
