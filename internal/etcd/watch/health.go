@@ -19,9 +19,9 @@ const (
 	// On a slow network, the client waits longer.
 	maxQuiet = 400 * time.Millisecond
 
-	// maxLag is how long the member may lag behind the cluster before the client requests a progress
-	// notification. With this value and maxQuiet, the client leaves an unresponsive or lagging member
-	// within a second of learning of a new revision.
+	// maxLag is how long the member may lag behind the cluster before the client requests a
+	// progress notification. With this value and maxQuiet, the client leaves an unresponsive or
+	// lagging member within a second of learning of a new revision.
 	maxLag = 400 * time.Millisecond
 
 	// progressInterval is how often the client repeats that request once the member is overdue. It
@@ -108,8 +108,8 @@ func (s *stream) check() (route *member.Route, waited time.Duration, overdue err
 		s.abandon(errIdle)
 
 	case s.opened == nil:
-		// The stream may be waiting for a login. That has its own watchdog, and continues even if the
-		// stream is abandoned.
+		// The stream may be waiting for a login. That has its own watchdog, and continues even if
+		// the stream is abandoned.
 		if s.quiet >= max(responseLimit, maxOpening) {
 			s.abandon(errUnresponsive)
 		}
@@ -128,8 +128,8 @@ func (s *stream) check() (route *member.Route, waited time.Duration, overdue err
 		s.lag = 0
 
 	case s.lag >= maxLag+responseLimit:
-		// The first progress request, which was sent at maxLag, is overdue. Keep asking, because the
-		// last progress notification may have had too old a revision.
+		// The first progress request, which was sent at maxLag, is overdue. Keep asking, because
+		// the last progress notification may have had too old a revision.
 		if s.lag%progressInterval == 0 {
 			s.requestProgressLocked()
 		}
