@@ -108,6 +108,25 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 	}
 }
 
+// If `locker run` is paused past its deadline, -leave-running doesn't apply. The guard stays until
+// every process is gone, even one that outlasts the command, and says why it killed them.
+func TestDescendants_LeaveRunningAfterAPause(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+
+	// dd holds on to its buffer, and the kernel takes a while to free that.
+	script := "dd if=/dev/zero bs=256M count=1 | { head -c 1 >/dev/null; echo ready; sleep 300; }"
+	p := start(t, machines, "run", "-ttl", "5s", "-leave-running", name, "--", "bash", "-c", script)
+	p.awaitOutput(t, "ready")
+
+	require.NoError(t, p.Process.Signal(unix.SIGSTOP))
+	p.awaitOutput(t, "did not confirm in time")
+	require.NoError(t, p.Process.Signal(unix.SIGCONT))
+
+	require.Equal(t, 74, p.status(t))
+	require.NotContains(t, p.all(t), "OOM")
+}
+
 // In many containers, PID 1 doesn't reap orphans. The resulting zombies don't delay `locker run`.
 func TestDescendants_Container(t *testing.T) {
 	t.Parallel()

@@ -72,8 +72,9 @@ func (s *supervisor) run() error {
 			s.exitedAt = now
 			s.child.leaveTerminal() // so that Ctrl-C reaches a script that continues
 
-			// A command that had to be stopped may leave nothing running.
-			if s.leaveRunning && !s.killNow && !s.terminating {
+			// A command that had to be stopped must not leave anything running.
+			wasStopped := s.killNow || s.expired || s.terminating
+			if s.leaveRunning && !wasStopped {
 				return s.child.result
 			}
 		}
