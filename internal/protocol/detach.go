@@ -151,7 +151,7 @@ func (c *Client) undoDetach(g holds.Grant, lease int64) {
 
 // Extend restarts the TTL of a detached lock, and returns a time until which the lock is held.
 func (c *Client) Extend(outer context.Context, name string, token int64) (until time.Time, err error) {
-	ctx, cancel := c.during(outer)
+	ctx, cancel := c.callContext(outer)
 	defer cancel()
 	limit, began := c.etcd.Within(ctx), time.Now()
 	lease, err := c.detachedLease(limit, name, token)
@@ -188,7 +188,7 @@ func (c *Client) detachedLease(limit etcd.Limit, name string, token int64) (leas
 // Release releases a detached lock. If a client is waiting, Release hands the lock to it first, so
 // that a try-lock cannot jump the queue. Otherwise, revoking the lease deletes the key.
 func (c *Client) Release(outer context.Context, name string, token int64) error {
-	ctx, cancel := c.during(outer)
+	ctx, cancel := c.callContext(outer)
 	defer cancel()
 	limit := c.etcd.Within(ctx)
 	lock, first, err := c.readWithFirstWaiter(limit, name)

@@ -14,10 +14,10 @@ import (
 	"github.com/PumpkinSeed/locker/internal/queue"
 )
 
-// maxTries is how many times a release tries to hand the lock to the first waiter. If the queue
+// maxHandoffTries is how many times a release tries to hand the lock to the first waiter. If the queue
 // keeps changing, the release deletes the key instead, and the first waiter acquires the lock with
 // its own transaction.
-const maxTries = 3
+const maxHandoffTries = 3
 
 // A release is the state of one attempt to give up a lock in etcd. In order of preference, it:
 //
@@ -35,11 +35,11 @@ type release struct {
 	first       *mvccpb.KeyValue   // the first queue entry, as far as is known; nil if the queue seems empty
 	behind      []*mvccpb.KeyValue // the entries behind r.first; only for a slot
 
-	token    int64 // the key's ModRevision when this client last wrote it
-	deletes  bool  // delete the key even if there are waiters
-	tries    int   // transactions that failed because the queue had changed
-	repeated bool  // an unacknowledged attempt may have been applied
-	loss     error // why the lock turned out not to be held; nil if it was
+	token        int64 // the key's ModRevision when this client last wrote it
+	deleteOnly   bool  // delete the key even if there are waiters
+	tries        int   // transactions that failed because the queue had changed
+	maybeApplied bool  // an unacknowledged attempt may have been applied
+	loss         error // why the lock turned out not to be held; nil if it was
 }
 
 // guessQueue sets r.first from what the watches of the queue entry e have reported. e may be nil.
@@ -84,15 +84,15 @@ func (r *release) send() (newToken int64, err error) {
 	for {
 		r.removeAbandoned()
 		res := r.commit()
-		r.repeated = r.repeated || res.Pending
+		r.maybeApplied = r.maybeApplied || res.Pending
 		switch {
-		case res.Err != nil && (r.deletes || etcd.Classify(res.Err).Transient):
+		case res.Err != nil && (r.deleteOnly || etcd.Classify(res.Err).Transient):
 			r.grant.Lease.NoteLeftover(r.grant.Name)
 			return 0, res.Err
 		case res.Err != nil:
 			// The user may lack permission for the queue, a value may be too large, or etcd may be
 			// out of space. A plain delete avoids all of these, and waiters notice it too.
-			r.deletes = true
+			r.deleteOnly = true
 			if r.first == nil && errors.Is(res.Err, rpctypes.ErrPermissionDenied) {
 				r.client.jobs.denyQueue(r.grant.Name)
 			}
@@ -111,24 +111,24 @@ func (r *release) send() (newToken int64, err error) {
 // commit sends the transaction that suits what is known about the queue.
 func (r *release) commit() etcd.Result {
 	switch {
-	case r.deletes:
-		return r.client.etcd.CommitOrRead(r.limit, r.deletion(), r.reads())
-	case r.ofSlot():
+	case r.deleteOnly:
+		return r.client.etcd.CommitOrRead(r.limit, r.deletion(), r.elseBranch())
+	case r.isSlot():
 		return r.commitSlot()
 	case r.first == nil:
-		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.reads())
+		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.elseBranch())
 	}
-	return r.client.etcd.Commit(r.limit, r.orRead(r.handoff(r.first, string(r.first.Value))))
+	return r.client.etcd.Commit(r.limit, r.withElse(r.handoff(r.first, string(r.first.Value))))
 }
 
 // passesLocally reports whether the next transaction gives the lock to the local waiter.
 func (r *release) passesLocally() bool {
-	return !r.deletes && r.first == nil && r.localWaiter.Value != ""
+	return !r.deleteOnly && r.first == nil && r.localWaiter.Value != ""
 }
 
 // removeAbandoned deletes the first queue entry if it is abandoned.
 func (r *release) removeAbandoned() {
-	if first := r.first; !r.deletes && first != nil && r.client.abandoned(r.grant.Lease, keys.QueueOf(r.grant.Name), first) {
+	if first := r.first; !r.deleteOnly && first != nil && r.client.abandoned(r.grant.Lease, keys.QueueOf(r.grant.Name), first) {
 		r.first, r.behind = nil, nil
 		r.client.etcd.Commit(r.limit, keys.Deletion(first))
 	}
@@ -143,7 +143,7 @@ func (c *Client) abandoned(l *etcd.Lease, name string, entry *mvccpb.KeyValue) b
 
 // ifOurs returns a transaction that applies ops if the key is still as this client wrote it. The
 // first argument is an additional comparison that must hold, or nil. The transaction has no else
-// branch yet; [release.reads] builds that.
+// branch yet; [release.elseBranch] builds that.
 func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest {
 	t := &pb.TxnRequest{Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)), Success: ops}
 	if also != nil {
@@ -152,10 +152,10 @@ func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest 
 	return t
 }
 
-// reads returns a function that builds the else branch of the next transaction, which reads the key
+// elseBranch returns a function that builds the else branch of the next transaction, which reads the key
 // and the queue.
-func (r *release) reads() func() []*pb.RequestOp {
-	name, deletes := r.grant.Name, r.deletes
+func (r *release) elseBranch() func() []*pb.RequestOp {
+	name, deletes := r.grant.Name, r.deleteOnly
 	return func() []*pb.RequestOp {
 		if deletes { // the user may lack permission for the queue
 			return []*pb.RequestOp{keys.Get(name)}
@@ -164,9 +164,9 @@ func (r *release) reads() func() []*pb.RequestOp {
 	}
 }
 
-// orRead adds the else branch to t.
-func (r *release) orRead(t *pb.TxnRequest) *pb.TxnRequest {
-	t.Failure = r.reads()()
+// withElse adds the else branch to t.
+func (r *release) withElse(t *pb.TxnRequest) *pb.TxnRequest {
+	t.Failure = r.elseBranch()()
 	return t
 }
 
@@ -197,9 +197,9 @@ func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 	switch {
 	case ours && kv.ModRevision == r.token: // the queue has changed
 		r.tries++
-		r.deletes = r.deletes || r.tries >= maxTries
+		r.deleteOnly = r.deleteOnly || r.tries >= maxHandoffTries
 		return true
-	case r.repeated && (ours || l.Alive()):
+	case r.maybeApplied && (ours || l.Alive()):
 		// An earlier attempt released the lock or passed it to the local waiter.
 	case r.client.open.Err() != nil: // Close may have revoked the lease
 		r.loss = holds.ErrClosed

@@ -17,8 +17,8 @@ const (
 	// requests while it loads its routes, and a role can be missing while an operator replaces it.
 	maxRejected = time.Minute
 
-	// maxRetry caps the backoff between rejected attempts. Each attempt may cost etcd a login.
-	maxRetry = 5 * time.Second
+	// maxRejectedBackoff caps the backoff between rejected attempts. Each attempt may cost etcd a login.
+	maxRejectedBackoff = 5 * time.Second
 )
 
 // A Retrier decides whether a long-running call, such as Lead, continues after an error.
@@ -31,17 +31,17 @@ const (
 //     rejection stops the call immediately. Otherwise the call stops only once the rejections have
 //     lasted for maxRejected.
 type Retrier struct {
-	client *Client
-	key    string    // the lock's key, for logging
-	begun  bool      // etcd has accepted one of the call's requests
-	since  time.Time // when the current run of rejections began; zero if there is none
+	client        *Client
+	key           string    // the lock's key, for logging
+	accepted      bool      // etcd has accepted one of the call's requests
+	rejectedSince time.Time // when the current run of rejections began; zero if there is none
 }
 
 // NewRetrier returns a Retrier for one call.
 func (c *Client) NewRetrier(key string) *Retrier { return &Retrier{client: c, key: key} }
 
 // Accepted records that etcd has accepted one of the call's requests.
-func (r *Retrier) Accepted() { r.begun, r.since = true, time.Time{} }
+func (r *Retrier) Accepted() { r.accepted, r.rejectedSince = true, time.Time{} }
 
 // Backoff reports whether the call should be retried after err, and how long to pause first.
 func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
@@ -52,18 +52,18 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	case errors.Is(err, holds.ErrClosed), errors.Is(err, etcd.ErrConnClosed):
 		return 0, false
 	case errors.Is(err, holds.ErrLost), errors.Is(err, rpctypes.ErrNoSpace), // an operator can free up space
-		errors.Is(err, etcd.ErrTwoClusters) && r.begun, // clears one TTL after a restore
+		errors.Is(err, etcd.ErrTwoClusters) && r.accepted, // clears one TTL after a restore
 		etcd.IsRotating(err),
 		etcd.Classify(err).Transient:
 		return etcd.MaxBackoff, true
-	case !r.begun:
+	case !r.accepted:
 		return 0, false
-	case r.since.IsZero():
-		r.since = time.Now()
+	case r.rejectedSince.IsZero():
+		r.rejectedSince = time.Now()
 		r.client.log.Warn("locker: etcd rejected a long-running call; retrying", "key", r.key, "ends_in", maxRejected, "cause", err)
 	}
-	rejected := time.Since(r.since)
-	return min(max(rejected, etcd.MaxBackoff), maxRetry), rejected < maxRejected
+	rejected := time.Since(r.rejectedSince)
+	return min(max(rejected, etcd.MaxBackoff), maxRejectedBackoff), rejected < maxRejected
 }
 
 // repeat calls the attempt function, with backoff, until ctx is done or the Retrier gives up.

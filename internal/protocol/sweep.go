@@ -36,7 +36,7 @@ type sweeper struct {
 
 // run sweeps until the lease is lost. A client that has never released anything sends no requests.
 func (s *sweeper) run() {
-	ctx, cancel := s.client.during(s.lease.Context())
+	ctx, cancel := s.client.callContext(s.lease.Context())
 	defer cancel()
 	for ctx.Err() == nil {
 		syncutil.Sleep(ctx, sweepInterval)

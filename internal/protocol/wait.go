@@ -65,14 +65,14 @@ func (c *Client) responding(o holds.Obstacle) bool {
 	return !c.Unresponsive(time.Time{})
 }
 
-// blame decides whether a failed wait should be reported as blocked by another holder, although
+// blameHolder decides whether a failed wait should be reported as blocked by another holder, although
 // that holder has just released the lock. If so, it turns the past obstacle o back into a current
 // one.
 //
 // It does so if the caller gave up before the client's next request could complete, because the
 // caller spent its time waiting for other holders. The exception is when etcd has been unresponsive
 // since the obstacle was cleared.
-func (c *Client) blame(outer context.Context, o holds.Obstacle) holds.Obstacle {
+func (c *Client) blameHolder(outer context.Context, o holds.Obstacle) holds.Obstacle {
 	if o.Exists() && !o.Taken && outer.Err() != nil && !c.Unresponsive(o.Cleared) {
 		o.Taken, o.Cleared = true, time.Time{}
 	}
@@ -92,7 +92,7 @@ func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.H
 	for err == nil {
 		select {
 		case o := <-w.Outcome:
-			return c.ended(o)
+			return c.waitResult(o)
 		case <-limit.Ctx.Done():
 			err = context.Cause(limit.Ctx)
 		case <-c.open.Done():
@@ -110,7 +110,7 @@ func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.H
 		}
 	}
 	status := c.names.Status(name)
-	obstacle := c.blame(limit.Ctx, w.Met(status.Obstacle))
+	obstacle := c.blameHolder(limit.Ctx, w.Met(status.Obstacle))
 	obstacle.Err = c.etcd.LastErr()
 	if c.etcd.SinceResponse() >= maxSilence && limit.Ctx.Err() == context.DeadlineExceeded && status.Queue != nil {
 		err = fmt.Errorf("%w: %w", etcd.ErrNoAnswer, err)
@@ -119,16 +119,16 @@ func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.H
 		obstacle.Taken = false
 	}
 	if !c.names.Leave(name, w) { // the outcome arrived at the same moment
-		return c.ended(<-w.Outcome)
+		return c.waitResult(<-w.Outcome)
 	}
 	return nil, obstacle, err
 }
 
-// ended converts a waiter's outcome to the results of LockWait.
-func (c *Client) ended(o holds.Outcome) (*holds.Hold, holds.Obstacle, error) {
+// waitResult converts a waiter's outcome to the results of LockWait.
+func (c *Client) waitResult(o holds.Outcome) (*holds.Hold, holds.Obstacle, error) {
 	if o.Err != nil {
 		return nil, holds.Obstacle{}, o.Err
 	}
-	h, err := c.checked(o.Hold)
+	h, err := c.checkAcquired(o.Hold)
 	return h, holds.Obstacle{Taken: o.Waited}.Past(), err
 }
