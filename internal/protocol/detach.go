@@ -21,7 +21,7 @@ import (
 // and whose ID is tagged; see [keys.DetachedTag]. That lease never holds another key, so a
 // keepalive or a revocation that reaches etcd late cannot affect a later holder.
 
-// Why a lock can't be extended or released with a token.
+// These errors explain why a lock can't be extended or released with a token.
 var (
 	errGone       = fmt.Errorf("%w: it has expired or was released", holds.ErrLost)
 	errOtherToken = fmt.Errorf("%w: it now has a different token", holds.ErrLost)

@@ -16,12 +16,14 @@ type oneLock struct {
 	name string
 }
 
+// tryFree sends a transaction only if there is no sign that other clients use the lock.
 func (l oneLock) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e *queue.Entry) result {
 	if e != nil || l.names.Status(l.name).Obstacle.Taken {
 		// The lock is probably contended. If it is free after all, the transaction that joins the
 		// queue acquires it.
 		return result{outcome: blocked}
 	}
+
 	res := l.acquire(limit, r, want.Value, true)
 	res.obstacle.Taken = true // someone holds the lock, or a waiter is about to get it
 	return res

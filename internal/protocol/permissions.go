@@ -14,6 +14,7 @@ type jobPermissions struct {
 	denied map[string]denial
 }
 
+// A denial describes the keys of one job that the etcd user may not access.
 type denial struct {
 	keys  int  // how many keys of the record are denied, counting from the last
 	queue bool // the job's queue is denied

@@ -73,6 +73,7 @@ func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 		if ctx.Err() != nil {
 			return context.Cause(ctx)
 		}
+
 		pause, retry := r.Backoff(err)
 		if !retry {
 			return err

@@ -38,6 +38,7 @@ type sweeper struct {
 func (s *sweeper) run() {
 	ctx, cancel := s.client.callContext(s.lease.Context())
 	defer cancel()
+
 	for ctx.Err() == nil {
 		syncutil.Sleep(ctx, sweepInterval)
 		if ctx.Err() == nil && s.client.names.HasReleased() {
@@ -46,6 +47,7 @@ func (s *sweeper) run() {
 	}
 }
 
+// sweep lists the lease's keys, and removes those that the client wrote but is no longer using.
 func (s *sweeper) sweep(limit etcd.Limit) {
 	c := s.client
 	revision := c.etcd.Revision()
