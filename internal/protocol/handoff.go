@@ -113,7 +113,7 @@ func (r *release) commit() etcd.Result {
 	switch {
 	case r.deleteOnly:
 		return r.client.etcd.CommitOrRead(r.limit, r.deletion(), r.elseBranch())
-	case r.isSlot():
+	case isSlot(r.grant.Name):
 		return r.commitSlot()
 	case r.first == nil:
 		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.elseBranch())
@@ -139,6 +139,19 @@ func (r *release) removeAbandoned() {
 // the lease that this client is using for the lock.
 func (c *Client) abandoned(l *etcd.Lease, name string, entry *mvccpb.KeyValue) bool {
 	return !keys.IsEntry(name, entry) || c.etcd.Owns(l, entry.Lease) && !c.names.Status(name).Awaits(entry.Lease, math.MaxInt64)
+}
+
+// isQueuedWith reports whether this client is in the named queue with the given lease ID, or is
+// joining it.
+func (c *Client) isQueuedWith(name string, lease int64) bool {
+	return c.names.Status(name).Awaits(lease, math.MaxInt64)
+}
+
+// mayBeHandoff reports whether kv, the key of the named lock, may have been handed off to this
+// client's current queue entry.
+func (c *Client) mayBeHandoff(name string, kv *mvccpb.KeyValue) bool {
+	status := c.names.Status(keys.QueueOf(name))
+	return status.Awaits(kv.Lease, kv.ModRevision)
 }
 
 // ifOurs returns a transaction that applies ops if the key is still as this client wrote it. The

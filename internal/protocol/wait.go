@@ -1,7 +1,6 @@
 package protocol
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,13 +13,18 @@ import (
 
 // LockWait blocks until it acquires a lock. It also returns the obstacle that it waited for, if
 // any. If the call succeeds, that obstacle is a past one; see [holds.Obstacle].
-func (c *Client) LockWait(outer context.Context, name, value string, quit <-chan bool) (*holds.Hold, holds.Obstacle, error) {
-	h, obstacle, err := c.await(c.etcd.Patiently(outer), name, c.names.Join(name, holds.Want{Value: value}, quit))
+func (c *Client) LockWait(
+	outer context.Context, name, value string, quit <-chan bool,
+) (*holds.Hold, holds.Obstacle, error) {
+	limit := c.etcd.Patiently(outer)
+	waiter := c.names.Join(name, holds.Want{Value: value}, quit)
+	h, obstacle, err := c.await(limit, name, waiter)
 	if err != nil {
-		obstacle = c.wrapUp(outer, obstacle, err, func(limit etcd.Limit) string {
-			kv, _, _ := c.etcd.Read(limit, name)
+		readHolder := func(limit etcd.Limit) string {
+			kv, _, _ := c.etcd.Read(limit, name) // nil on error
 			return string(keys.OrZero(kv).Value)
-		}, name)
+		}
+		obstacle = c.wrapUp(outer, obstacle, err, readHolder, name)
 	}
 	return h, obstacle, err
 }
@@ -28,32 +32,42 @@ func (c *Client) LockWait(outer context.Context, name, value string, quit <-chan
 // maxWrapUp limits how long a failed wait may take to look up the holder and leave the queue.
 const maxWrapUp = 250 * time.Millisecond
 
-// wrapUp does two things before a wait returns the error err. It skips both if etcd is
-// unresponsive, or if the caller canceled the wait and so wants to return now.
+// wrapUp runs before a wait returns the error err. It waits for the client to withdraw from the
+// given names, and returns the obstacle with an up-to-date holder.
 //
-// First, it refreshes o.Holder if that may be stale, because the error is shown to someone who
-// wants to know who holds the lock. The holder function reads the current value, and returns "" if
-// it can't. That function is nil for a semaphore.
-//
-// Second, it waits for the client to withdraw from the given names. Many programs exit on an error
-// without closing the client, and a queue entry or a door that they left behind would block the
-// lock until their lease expired.
-func (c *Client) wrapUp(outer context.Context, o holds.Obstacle, err error, holder func(etcd.Limit) string, names ...string) holds.Obstacle {
-	if outer.Err() == context.Canceled || errors.Is(err, etcd.ErrNoAnswer) || !c.responding(o) {
-		return o
+// readHolder reads the holder's current value, and returns "" if it can't. It is nil for a
+// semaphore.
+func (c *Client) wrapUp(
+	outer context.Context, obstacle holds.Obstacle, err error,
+	readHolder func(etcd.Limit) string, names ...string,
+) holds.Obstacle {
+	if outer.Err() == context.Canceled {
+		return obstacle // the caller wants to return now
 	}
+	if errors.Is(err, etcd.ErrNoAnswer) || !c.responding(obstacle) {
+		return obstacle // both steps need etcd
+	}
+
 	ctx, cancel := context.WithTimeout(c.open, maxWrapUp) // not extended by a process pause
 	defer cancel()
-	if o.Taken && o.Behind && holder != nil {
-		o.Holder = cmp.Or(holder(c.etcd.Within(ctx)), o.Holder)
+
+	// The error is shown to someone who wants to know who holds the lock.
+	mayBeStale := obstacle.Taken && obstacle.Behind
+	if mayBeStale && readHolder != nil {
+		if holder := readHolder(c.etcd.Within(ctx)); holder != "" {
+			obstacle.Holder = holder
+		}
 	}
+
+	// Many programs exit on an error without closing the client, and a queue entry or a door that
+	// they left behind would block the lock until their lease expired.
 	for _, name := range names {
 		select {
 		case <-c.names.Withdrawn(name):
 		case <-ctx.Done():
 		}
 	}
-	return o
+	return obstacle
 }
 
 // responding reports whether etcd seems to be responding at the end of a wait that ran into o. A
@@ -62,20 +76,25 @@ func (c *Client) responding(o holds.Obstacle) bool {
 	if o.Taken {
 		return c.LastErr() == nil && c.etcd.SinceResponse() < maxSilence
 	}
-	return !c.Unresponsive(time.Time{})
+	return !c.Unresponsive(time.Time{}) // count the whole silence, whenever it began
 }
 
-// blameHolder decides whether a failed wait should be reported as blocked by another holder, although
-// that holder has just released the lock. If so, it turns the past obstacle o back into a current
-// one.
-//
-// It does so if the caller gave up before the client's next request could complete, because the
-// caller spent its time waiting for other holders. The exception is when etcd has been unresponsive
-// since the obstacle was cleared.
+// blameHolder decides whether a failed wait should be reported as blocked by another holder,
+// although that holder has just released the lock. If so, it turns the past obstacle o back into a
+// current one.
 func (c *Client) blameHolder(outer context.Context, o holds.Obstacle) holds.Obstacle {
-	if o.Exists() && !o.Taken && outer.Err() != nil && !c.Unresponsive(o.Cleared) {
-		o.Taken, o.Cleared = true, time.Time{}
+	isPast := o.Exists() && !o.Taken
+	if !isPast || outer.Err() == nil {
+		return o
 	}
+	if c.Unresponsive(o.Cleared) {
+		return o // etcd is to blame for the time since the release
+	}
+
+	// The caller spent its time waiting for other holders, and gave up before the client's next
+	// request could complete.
+	o.Taken = true
+	o.Cleared = time.Time{}
 	return o
 }
 
@@ -88,6 +107,7 @@ const maxSilence = 3 * time.Second
 func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.Hold, holds.Obstacle, error) {
 	timer := time.NewTimer(time.Until(limit.Deadline))
 	defer timer.Stop()
+
 	var err error
 	for err == nil {
 		select {
@@ -98,30 +118,53 @@ func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.H
 		case <-c.open.Done():
 			err = context.Cause(c.open)
 		case <-timer.C:
-			more := limit.Patience
-			// While the client is queued or holds the lock, the wait survives an etcd outage. In
-			// any other state, it continues only if the etcd client grants an extension.
-			if state := c.names.Status(name).State; state != holds.Queued && state != holds.Held {
-				more = c.etcd.Extension(limit)
-			}
-			if timer.Reset(more); more <= 0 {
+			extension := c.waitExtension(limit, name)
+			timer.Reset(extension)
+			if extension <= 0 {
 				err = etcd.ErrNoAnswer
 			}
 		}
 	}
-	status := c.names.Status(name)
-	obstacle := c.blameHolder(limit.Ctx, w.Met(status.Obstacle))
-	obstacle.Err = c.etcd.LastErr()
-	if c.etcd.SinceResponse() >= maxSilence && limit.Ctx.Err() == context.DeadlineExceeded && status.Queue != nil {
-		err = fmt.Errorf("%w: %w", etcd.ErrNoAnswer, err)
-	}
-	if c.unhealthy() && status.Hold == nil { // the holder is only known from before the outage
-		obstacle.Taken = false
-	}
-	if !c.names.Leave(name, w) { // the outcome arrived at the same moment
+
+	obstacle, err := c.explainWait(limit.Ctx, name, w, err)
+	left := c.names.Leave(name, w)
+	if !left { // the outcome arrived at the same moment
 		return c.waitResult(<-w.Outcome)
 	}
 	return nil, obstacle, err
+}
+
+// waitExtension returns how much longer a wait may last now that limit's deadline has passed. If
+// the result is not positive, the wait fails.
+func (c *Client) waitExtension(limit etcd.Limit, name string) time.Duration {
+	state := c.names.Status(name).State
+	if state == holds.Queued || state == holds.Held {
+		// While the client is queued or holds the lock, the wait survives an etcd outage.
+		return limit.Patience
+	}
+	return c.etcd.Extension(limit)
+}
+
+// explainWait returns the obstacle and the error to report for a waiter that is giving up with err.
+// They tell the caller whether another holder or etcd was in the way.
+func (c *Client) explainWait(
+	outer context.Context, name string, w *holds.Waiter, err error,
+) (holds.Obstacle, error) {
+	status := c.names.Status(name)
+	obstacle := c.blameHolder(outer, w.Met(status.Obstacle))
+	obstacle.Err = c.etcd.LastErr()
+
+	// A queued client waits through an outage, so the caller's timeout alone wouldn't reveal one.
+	unresponsive := c.etcd.SinceResponse() >= maxSilence
+	if unresponsive && outer.Err() == context.DeadlineExceeded && status.Queue != nil {
+		err = fmt.Errorf("%w: %w", etcd.ErrNoAnswer, err)
+	}
+
+	// A holder in another client is only known from before the outage.
+	if c.unhealthy() && status.Hold == nil {
+		obstacle.Taken = false
+	}
+	return obstacle, err
 }
 
 // waitResult converts a waiter's outcome to the results of LockWait.
@@ -129,6 +172,8 @@ func (c *Client) waitResult(o holds.Outcome) (*holds.Hold, holds.Obstacle, error
 	if o.Err != nil {
 		return nil, holds.Obstacle{}, o.Err
 	}
+
 	h, err := c.checkAcquired(o.Hold)
-	return h, holds.Obstacle{Taken: o.Waited}.Past(), err
+	obstacle := holds.Obstacle{Taken: o.Waited}
+	return h, obstacle.Past(), err
 }
