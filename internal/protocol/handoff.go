@@ -42,21 +42,26 @@ type release struct {
 	loss         error // why the lock turned out not to be held; nil if it was
 }
 
-// guessQueue sets r.first from what the watches of the queue entry e have reported. e may be nil.
-//
-// If the watches can't tell, guessQueue assumes that the queue is empty, unless the client had to
-// wait for this lock. In that case other clients are probably waiting too, so it reads the queue. A
-// read costs etcd less than a failed transaction.
+// guessQueue sets r.first from what the watches of the queue entry e have reported, or else from a
+// read. e may be nil. A wrong guess is safe, because the release's comparison then fails.
 func (r *release) guessQueue(e *queue.Entry) {
-	switch first, likely := e.Successor(); {
-	case likely:
+	if first, likely := e.Successor(); likely {
 		r.first = first
-	case e != nil || r.grant.Lease.Apart:
-		read := readQueue(r.grant.Name)
-		read.GetRequestRange().Serializable = true
-		if res := r.client.etcd.CommitAlone(r.limit, &pb.TxnRequest{Success: []*pb.RequestOp{read}}); res.Err == nil {
-			r.noteQueue(res.Value.Responses[0])
-		}
+		return
+	}
+
+	// A lease that is kept apart has only slots that came through the queue; see slots.newEntry.
+	hadToWait := e != nil || r.grant.Lease.Apart
+	if !hadToWait {
+		return // assume that the queue is empty
+	}
+
+	// Other clients are probably waiting too, and a read costs etcd less than a failed transaction.
+	read := readQueue(r.grant.Name)
+	read.GetRequestRange().Serializable = true // a stale result is good enough for a guess
+	res := r.client.etcd.CommitAlone(r.limit, &pb.TxnRequest{Success: []*pb.RequestOp{read}})
+	if res.Err == nil {
+		r.noteQueue(res.Value.Responses[0])
 	}
 }
 
@@ -64,7 +69,7 @@ func (r *release) guessQueue(e *queue.Entry) {
 func readQueue(lock string) *pb.RequestOp {
 	name := keys.QueueOf(lock)
 	read := keys.EntryAfter(name, 0)
-	if name != lock {
+	if name != lock { // a slot; see commitSlot
 		read.GetRequestRange().Limit = maxSuccessors
 	}
 	return read
@@ -72,9 +77,11 @@ func readQueue(lock string) *pb.RequestOp {
 
 // noteQueue records the response to readQueue.
 func (r *release) noteQueue(resp *pb.ResponseOp) {
-	r.first, r.behind = nil, nil
-	if kvs := resp.GetResponseRange().GetKvs(); len(kvs) > 0 {
-		r.first, r.behind = kvs[0], kvs[1:]
+	r.first = nil
+	r.behind = nil
+	if entries := resp.GetResponseRange().GetKvs(); len(entries) > 0 {
+		r.first = entries[0]
+		r.behind = entries[1:]
 	}
 }
 
@@ -84,27 +91,49 @@ func (r *release) send() (newToken int64, err error) {
 	for {
 		r.removeAbandoned()
 		res := r.commit()
-		r.maybeApplied = r.maybeApplied || res.Pending
-		switch {
-		case res.Err != nil && (r.deleteOnly || etcd.Classify(res.Err).Transient):
-			r.grant.Lease.NoteLeftover(r.grant.Name)
-			return 0, res.Err
-		case res.Err != nil:
-			// The user may lack permission for the queue, a value may be too large, or etcd may be
-			// out of space. A plain delete avoids all of these, and waiters notice it too.
-			r.deleteOnly = true
-			if r.first == nil && errors.Is(res.Err, rpctypes.ErrPermissionDenied) {
-				r.client.jobs.denyQueue(r.grant.Name)
+		if res.Pending {
+			r.maybeApplied = true
+		}
+
+		if res.Err != nil {
+			if r.deleteOnly || etcd.Classify(res.Err).Transient {
+				// No other transaction would do better. The key may remain, so tell the janitor.
+				r.grant.Lease.NoteLeftover(r.grant.Name)
+				return 0, res.Err
 			}
-		case res.Value.Succeeded && r.passesLocally():
-			return res.Value.Header.Revision, r.loss
-		case res.Value.Succeeded:
+			r.fallBackToDelete(res.Err)
+			continue
+		}
+
+		if res.Value.Succeeded {
+			if r.passesLocally() {
+				return res.Value.Header.Revision, r.loss
+			}
 			return 0, r.loss
-		case !r.reconsider(keys.At(res.Value, 0)):
+		}
+
+		// The else branch has read the key and, except for a plain delete, the queue.
+		again := r.reconsider(keys.At(res.Value, 0))
+		if !again {
 			return 0, r.loss
-		case len(res.Value.Responses) > 1:
+		}
+		if len(res.Value.Responses) > 1 {
 			r.noteQueue(res.Value.Responses[1])
 		}
+	}
+}
+
+// fallBackToDelete switches to a plain delete after etcd has rejected a transaction with err. The
+// user may lack permission for the queue, a value may be too large, or etcd may be out of space. A
+// plain delete avoids all of these, and waiters notice it too.
+func (r *release) fallBackToDelete(err error) {
+	r.deleteOnly = true
+
+	// A denied handoff says nothing about the queue, because it also needs permission for every key
+	// on the waiter's lease.
+	wasHandoff := r.first != nil
+	if !wasHandoff && errors.Is(err, rpctypes.ErrPermissionDenied) {
+		r.client.jobs.denyQueue(r.grant.Name)
 	}
 }
 
@@ -115,10 +144,12 @@ func (r *release) commit() etcd.Result {
 		return r.client.etcd.CommitOrRead(r.limit, r.deletion(), r.elseBranch())
 	case isSlot(r.grant.Name):
 		return r.commitSlot()
-	case r.first == nil:
+	case r.first == nil: // the queue seems empty
 		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.elseBranch())
+	default:
+		txn := r.handoff(r.first, string(r.first.Value))
+		return r.client.etcd.Commit(r.limit, r.withElse(txn))
 	}
-	return r.client.etcd.Commit(r.limit, r.withElse(r.handoff(r.first, string(r.first.Value))))
 }
 
 // passesLocally reports whether the next transaction gives the lock to the local waiter.
@@ -128,17 +159,33 @@ func (r *release) passesLocally() bool {
 
 // removeAbandoned deletes the first queue entry if it is abandoned.
 func (r *release) removeAbandoned() {
-	if first := r.first; !r.deleteOnly && first != nil && r.client.abandoned(r.grant.Lease, keys.QueueOf(r.grant.Name), first) {
-		r.first, r.behind = nil, nil
-		r.client.etcd.Commit(r.limit, keys.Deletion(first))
+	first := r.first
+	if r.deleteOnly || first == nil {
+		return // there will be no handoff
 	}
+	if !r.client.abandoned(r.grant.Lease, keys.QueueOf(r.grant.Name), first) {
+		return
+	}
+
+	// Assume that this empties the queue. If there are more entries or the deletion fails, the next
+	// transaction's comparison notices.
+	r.first = nil
+	r.behind = nil
+	r.client.etcd.Commit(r.limit, keys.Deletion(first))
 }
 
-// abandoned reports whether a queue entry belongs to no waiter. Such an entry was either created by
-// an external writer or is one of this client's leftovers. name is the name of the queue, and l is
-// the lease that this client is using for the lock.
-func (c *Client) abandoned(l *etcd.Lease, name string, entry *mvccpb.KeyValue) bool {
-	return !keys.IsEntry(name, entry) || c.etcd.Owns(l, entry.Lease) && !c.names.Status(name).Awaits(entry.Lease, math.MaxInt64)
+// abandoned reports whether an entry in the named queue belongs to no waiter. lease is the lease
+// that this client is using for the lock.
+func (c *Client) abandoned(lease *etcd.Lease, name string, entry *mvccpb.KeyValue) bool {
+	if !keys.IsEntry(name, entry) {
+		return true // an external writer created the key
+	}
+	if !c.etcd.Owns(lease, entry.Lease) {
+		return false // it counts as another client's entry
+	}
+
+	// The entry is this client's, so it is a leftover unless the client is waiting with it.
+	return !c.isQueuedWith(name, entry.Lease)
 }
 
 // isQueuedWith reports whether this client is in the named queue with the given lease ID, or is
@@ -158,19 +205,25 @@ func (c *Client) mayBeHandoff(name string, kv *mvccpb.KeyValue) bool {
 // first argument is an additional comparison that must hold, or nil. The transaction has no else
 // branch yet; [release.elseBranch] builds that.
 func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest {
-	t := &pb.TxnRequest{Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)), Success: ops}
-	if also != nil {
-		t.Compare = append(t.Compare, also)
+	txn := &pb.TxnRequest{
+		Compare: keys.Written(r.grant.Name, r.token, int64(r.grant.Lease.ID)),
+		Success: ops,
 	}
-	return t
+	if also != nil {
+		txn.Compare = append(txn.Compare, also)
+	}
+	return txn
 }
 
 // elseBranch returns a function that builds the else branch of the next transaction, which reads the key
 // and the queue.
 func (r *release) elseBranch() func() []*pb.RequestOp {
-	name, deletes := r.grant.Name, r.deleteOnly
+	// Copy the fields, because the function may be called later, from another goroutine.
+	name := r.grant.Name
+	deleteOnly := r.deleteOnly
+
 	return func() []*pb.RequestOp {
-		if deletes { // the user may lack permission for the queue
+		if deleteOnly { // the user may lack permission for the queue
 			return []*pb.RequestOp{keys.Get(name)}
 		}
 		return []*pb.RequestOp{keys.Get(name), readQueue(name)}
@@ -179,7 +232,8 @@ func (r *release) elseBranch() func() []*pb.RequestOp {
 
 // withElse adds the else branch to t.
 func (r *release) withElse(t *pb.TxnRequest) *pb.TxnRequest {
-	t.Failure = r.elseBranch()()
+	build := r.elseBranch()
+	t.Failure = build()
 	return t
 }
 
@@ -193,33 +247,44 @@ func (r *release) passOrDelete() *pb.TxnRequest {
 	if r.localWaiter.Value != "" {
 		op = keys.Put(r.grant.Name, r.localWaiter.Value, int64(r.grant.Lease.ID))
 	}
-	return r.ifOurs(keys.QueueEmpty(keys.QueueOf(r.grant.Name)), op)
+	noWaiters := keys.QueueEmpty(keys.QueueOf(r.grant.Name))
+	return r.ifOurs(noWaiters, op)
 }
 
 // handoff returns a transaction that deletes a waiter's queue entry and puts the lock, with this
 // value, under the waiter's lease.
 func (r *release) handoff(entry *mvccpb.KeyValue, value string) *pb.TxnRequest {
-	return r.ifOurs(keys.Unchanged(string(entry.Key), entry.ModRevision), keys.Handoff(r.grant.Name, value, entry)...)
+	stillWaiting := keys.Unchanged(string(entry.Key), entry.ModRevision)
+	ops := keys.Handoff(r.grant.Name, value, entry)
+	return r.ifOurs(stillWaiting, ops...)
 }
 
 // reconsider works out why a transaction's comparison failed, and reports whether to try again. kv
 // is the lock's key as that transaction found it, or nil.
 func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
-	l := r.grant.Lease
-	ours := kv != nil && kv.Lease == int64(l.ID)
-	switch {
-	case ours && kv.ModRevision == r.token: // the queue has changed
+	lease := r.grant.Lease
+	onOurLease := kv != nil && kv.Lease == int64(lease.ID)
+	if onOurLease && kv.ModRevision == r.token {
+		// The key is unchanged, so it is the queue that has changed.
 		r.tries++
-		r.deleteOnly = r.deleteOnly || r.tries >= maxHandoffTries
+		if r.tries >= maxHandoffTries {
+			r.deleteOnly = true
+		}
 		return true
-	case r.maybeApplied && (ours || l.Alive()):
-		// An earlier attempt released the lock or passed it to the local waiter.
-	case r.client.open.Err() != nil: // Close may have revoked the lease
-		r.loss = holds.ErrClosed
-	default: // an external writer changed the key
-		r.loss = holds.ErrLost
 	}
-	if !ours || r.client.names.Status(keys.QueueOf(r.grant.Name)).Awaits(kv.Lease, kv.ModRevision) {
+
+	// The key has changed. That is no loss if an earlier attempt released the lock or passed it to
+	// the local waiter. Assume that it did, unless the key may have expired with the lease.
+	changedByUs := r.maybeApplied && (onOurLease || lease.Alive())
+	if !changedByUs {
+		if r.client.Closed() {
+			r.loss = holds.ErrClosed // Close may have revoked the lease
+		} else {
+			r.loss = holds.ErrLost // an external writer changed the key, or the lease expired
+		}
+	}
+
+	if !onOurLease || r.client.mayBeHandoff(r.grant.Name, kv) {
 		// The key is gone, belongs to another lease, or was handed off to this client's own queue
 		// entry. There is nothing left to release.
 		return false
