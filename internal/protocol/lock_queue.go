@@ -24,7 +24,7 @@ func (l oneLock) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want,
 		return result{outcome: blocked}
 	}
 
-	res := l.acquire(limit, r, want.Value, true)
+	res := l.acquire(limit, r, want.Value, true /* fair */)
 	res.obstacle.Taken = true // someone holds the lock, or a waiter is about to get it
 	return res
 }
@@ -32,20 +32,22 @@ func (l oneLock) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want,
 // newEntry asks for a lease that is grouped by this lock's name, because in a handoff another
 // client puts the lock's key under that lease; see [etcd.Client.LeaseFor].
 func (l oneLock) newEntry(limit etcd.Limit, want holds.Want) (*etcd.Lease, string, error) {
-	lease, err := l.etcd.LeaseFor(limit, l.name, false)
+	lease, err := l.etcd.LeaseFor(limit, l.name, false /* apart */)
 	return lease, want.Value, err
 }
 
-func (l oneLock) locks() queue.Mirror { return queue.NewMirror(l.name, false) }
+func (l oneLock) locks() queue.Mirror { return queue.NewMirror(l.name, false /* prefix */) }
 
 // entered does nothing, because [queue.Entry.Step] notices an earlier handoff by itself.
 func (l oneLock) entered(*queue.Entry) {}
 
-func (l oneLock) pick(e *queue.Entry, _ holds.Want) (*mvccpb.KeyValue, bool) {
+func (l oneLock) pick(e *queue.Entry, _ holds.Want) (lock *mvccpb.KeyValue, fits bool) {
 	return e.Locks.Get(l.name), true
 }
 
-func (l oneLock) execute(e *queue.Entry, r holds.Reservation, step queue.Step, lock *mvccpb.KeyValue, value string) (result, time.Duration) {
+func (l oneLock) execute(
+	e *queue.Entry, r holds.Reservation, step queue.Step, lock *mvccpb.KeyValue, value string,
+) (result, time.Duration) {
 	token, pause, err := e.Execute(l.open, step, lock, value)
 	return resultOf(holds.Grant{Reservation: r, Lease: e.Lease}, token, err), pause
 }
