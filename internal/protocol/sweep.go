@@ -53,11 +53,13 @@ func (s *sweeper) sweep(limit etcd.Limit) {
 	revision := c.etcd.Revision()
 	attached, err := c.etcd.Attached(limit, s.lease)
 	if err != nil {
-		return
+		return // the next sweep tries again
 	}
+
 	var mu sync.Mutex // guards foreign
 	foreign := map[string]bool{}
-	syncutil.ForEach(slices.Collect(maps.Keys(attached)), maxOperations, func(key string) {
+	listed := slices.Collect(maps.Keys(attached))
+	syncutil.ForEach(listed, maxOperations, func(key string) {
 		if s.isOurs(limit, key) {
 			c.cleanUp(limit, key, s.lease)
 			return
@@ -66,17 +68,24 @@ func (s *sweeper) sweep(limit etcd.Limit) {
 		defer mu.Unlock()
 		foreign[key] = true
 	})
-	s.revision, s.foreign = revision, foreign
+
+	// The next sweep needs these to recognize a restored key; see isOurs.
+	s.revision = revision
+	s.foreign = foreign
 }
 
 // isOurs reports whether the client wrote a key. When in doubt, it reports false.
 func (s *sweeper) isOurs(limit etcd.Limit, key string) bool {
-	if name, _ := keys.LockOf(key); s.client.names.Knows(name) || s.client.names.Knows(keys.QueueOf(name)) {
-		return true
+	names := s.client.names
+	name, _ := keys.LockOf(key)
+	if names.Knows(name) || names.Knows(keys.QueueOf(name)) {
+		return true // the client has used the name recently
 	}
 	if s.foreign[key] || s.revision == 0 {
-		return false
+		return false // the previous sweep found the key too, or there was no previous sweep
 	}
+
+	// If the key is older than the sweep that didn't find it, a restore has brought it back.
 	kv, _, _ := s.client.etcd.Read(limit, key) // nil on error
 	return kv != nil && kv.ModRevision <= s.revision
 }
