@@ -1,7 +1,6 @@
 package protocol
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,52 +36,69 @@ var (
 func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (token int64, err error) {
 	ctx, cancel := DespiteDetach(ctx)
 	defer cancel()
-	if ctx.Err() != nil && h.Held() {
+	if ctx.Err() != nil && h.Held() { // if h has ended, the next step reports that instead
 		c.UnlockLater(h)
 		return 0, context.Cause(ctx)
 	}
-	if err := notHeld(c.names.Detach(h)); err != nil {
-		return 0, err
+
+	cause := c.names.Detach(h)
+	if cause != nil {
+		return 0, notHeld(cause)
 	}
-	g := c.names.Ended(h)
-	calling, leave := context.WithCancel(c.open)
-	defer leave()
-	type move struct {
-		token int64
-		err   error
-	}
+	grant := c.names.Ended(h)
+
+	call, endCall := context.WithCancel(c.open)
+	defer endCall()
+
 	// The channel is unbuffered so that the task knows whether the caller has received the token.
 	// The requests run in a task so that Close waits for the cleanup.
-	moves := make(chan move)
-	started := c.tasks.Go(func() {
-		lease, token, err := c.moveToNewLease(calling, g, ttl)
-		select {
-		case moves <- move{token, err}:
-			if err == nil {
-				g.YieldTo(holds.HeldBy(g.Value))
-				return
-			}
-		case <-calling.Done():
-		}
-		c.undoDetach(g, lease)
-	})
+	results := make(chan detachResult)
+	started := c.tasks.Go(func() { c.runDetach(call, grant, ttl, results) })
 	if !started { // the client is closing, and will revoke the lease
-		g.Yield()
+		grant.Yield()
 	}
+
 	for {
 		select {
-		case m := <-moves:
-			return m.token, m.err
-		case <-calling.Done():
-			return 0, context.Cause(calling)
+		case res := <-results:
+			return res.token, res.err
+		case <-call.Done(): // the client is closing
+			return 0, context.Cause(call)
 		case <-ctx.Done():
 		}
+
+		// Keep waiting if ctx was canceled only because this call has ended h.
 		ctx, cancel = DespiteDetach(ctx)
 		defer cancel()
 		if ctx.Err() != nil {
 			return 0, context.Cause(ctx)
 		}
 	}
+}
+
+// A detachResult holds the return values of [Client.Detach].
+type detachResult struct {
+	token int64
+	err   error
+}
+
+// runDetach sends the requests of [Client.Detach], and delivers the result. It releases the lock
+// unless the caller has received a token. The call context is canceled when Detach returns or the
+// client starts closing.
+func (c *Client) runDetach(
+	call context.Context, g holds.Grant, ttl time.Duration, results chan<- detachResult,
+) {
+	lease, token, err := c.moveToNewLease(call, g, ttl)
+	select {
+	case results <- detachResult{token: token, err: err}:
+		if err == nil {
+			// To this client's other goroutines, the lock is now held by someone else.
+			g.YieldTo(holds.HeldBy(g.Value))
+			return
+		}
+	case <-call.Done(): // no one will learn the token
+	}
+	c.undoDetach(g, lease)
 }
 
 // DespiteDetach returns ctx, unless it was canceled only because its lock was detached. In that
@@ -99,13 +115,20 @@ func DespiteDetach(ctx context.Context) (context.Context, context.CancelFunc) {
 
 // moveToNewLease grants the lease of a detached lock and attaches the key to it. Even after an
 // error, the returned lease ID is nonzero if etcd may have granted that lease.
-func (c *Client) moveToNewLease(ctx context.Context, g holds.Grant, ttl time.Duration) (lease, token int64, err error) {
+func (c *Client) moveToNewLease(
+	ctx context.Context, g holds.Grant, ttl time.Duration,
+) (lease, token int64, err error) {
 	// Don't let ctx cancel the request that grants the lease. The revocation that follows a
 	// cancellation could overtake that request, which would leave an empty lease for the whole TTL.
 	limit := c.etcd.Within(c.live)
-	if lease, err = c.etcd.GrantUnrenewed(limit, ttl, keys.DetachedTag); err != nil || ctx.Err() != nil {
-		return lease, 0, cmp.Or(context.Cause(ctx), err)
+	lease, err = c.etcd.GrantUnrenewed(limit, ttl, keys.DetachedTag)
+	if ctx.Err() != nil {
+		return lease, 0, context.Cause(ctx)
 	}
+	if err != nil {
+		return lease, 0, err
+	}
+
 	limit.Ctx = ctx
 	r := c.etcd.Commit(limit, &pb.TxnRequest{
 		Compare: keys.Written(g.Name, g.Token, int64(g.Lease.ID)),
@@ -113,36 +136,45 @@ func (c *Client) moveToNewLease(ctx context.Context, g holds.Grant, ttl time.Dur
 		Failure: []*pb.RequestOp{keys.Get(g.Name)},
 	})
 	switch {
-	case errors.Is(r.Err, rpctypes.ErrLeaseNotFound):
+	case errors.Is(r.Err, rpctypes.ErrLeaseNotFound): // the new lease has already expired
 		return lease, 0, errGone
 	case r.Err != nil:
 		return lease, 0, r.Err
 	case r.Value.Succeeded:
 		return lease, r.Value.Header.Revision, nil
 	}
-	switch kv := keys.OrZero(keys.At(r.Value, 0)); {
+
+	// The key is no longer as this client acquired it.
+	kv := keys.OrZero(keys.At(r.Value, 0))
+	switch {
 	case kv.Lease == lease: // an earlier attempt has moved the key
 		return lease, kv.ModRevision, nil
 	case c.Closed(): // Close may have revoked the client's lease
 		return lease, 0, holds.ErrClosed
-	case r.Pending: // an earlier attempt may have moved the key
+	case r.Pending: // an earlier attempt may have moved the key, which has expired since
 		return lease, 0, errGone
 	}
 	return lease, 0, fmt.Errorf("%w: %w", holds.ErrLost, errKeyChanged)
 }
 
-// undoDetach releases a lock after a failed Detach, whether or not the key has moved to the new
-// lease. It first releases the lock under the client's own lease, because after that no late
-// request can move the key. It then revokes the new lease, unless its ID is 0.
-func (c *Client) undoDetach(g holds.Grant, lease int64) {
-	c.newRelease(c.etcd.Within(c.live), g, nil).finishLater()
-	for lease != 0 {
-		_, err := c.etcd.Revoke(c.etcd.Within(c.live), lease)
-		switch {
-		case err == nil:
+// undoDetach releases a lock after a failed Detach, whether or not the key has moved to newLease.
+func (c *Client) undoDetach(g holds.Grant, newLease int64) {
+	// Release the lock under the client's own lease first, because after that no late request can
+	// move the key.
+	r := c.newRelease(c.etcd.Within(c.live), g, nil)
+	r.finishLater()
+
+	if newLease == 0 {
+		return // etcd hasn't granted one
+	}
+	for {
+		_, err := c.etcd.Revoke(c.etcd.Within(c.live), newLease)
+		if err == nil {
 			return
-		case c.live.Err() != nil, !etcd.Classify(err).Transient:
-			c.log.Warn("locker: cannot undo a failed Detach; the lock may stay held until it expires", "key", g.Name, "cause", err)
+		}
+		if c.live.Err() != nil || !etcd.Classify(err).Transient {
+			c.log.Warn("locker: cannot undo a failed Detach; the lock may stay held until it expires",
+				"key", g.Name, "cause", err)
 			return
 		}
 		syncutil.Sleep(c.live, etcd.MaxBackoff)
@@ -153,24 +185,28 @@ func (c *Client) undoDetach(g holds.Grant, lease int64) {
 func (c *Client) Extend(outer context.Context, name string, token int64) (until time.Time, err error) {
 	ctx, cancel := c.callContext(outer)
 	defer cancel()
-	limit, began := c.etcd.Within(ctx), time.Now()
+	limit := c.etcd.Within(ctx)
+	began := time.Now() // etcd restarts the TTL later than this, so the result errs on the safe side
+
 	lease, err := c.detachedLease(limit, name, token)
 	if err != nil {
 		return time.Time{}, err
 	}
-	trusted, err := c.etcd.Renew(limit, lease)
+
+	trustedFor, err := c.etcd.Renew(limit, lease)
 	switch {
 	case errors.Is(err, rpctypes.ErrLeaseNotFound):
 		return time.Time{}, errGone
 	case err != nil:
 		return time.Time{}, err
 	}
+
 	// A successful keepalive doesn't prove that the key still exists. The lease may have expired
 	// since the read, and a late duplicate of its grant may have recreated it.
 	if _, err := c.detachedLease(limit, name, token); err != nil {
 		return time.Time{}, err
 	}
-	return began.Add(trusted), nil
+	return began.Add(trustedFor), nil
 }
 
 // detachedLease reads a lock, and returns its lease if it is detached and has this token.
@@ -191,6 +227,7 @@ func (c *Client) Release(outer context.Context, name string, token int64) error 
 	ctx, cancel := c.callContext(outer)
 	defer cancel()
 	limit := c.etcd.Within(ctx)
+
 	lock, first, err := c.readWithFirstWaiter(limit, name)
 	if err != nil {
 		return err
@@ -198,25 +235,33 @@ func (c *Client) Release(outer context.Context, name string, token int64) error 
 	if err := checkDetached(lock, token); err != nil {
 		return err
 	}
+
 	handedOff := false
 	if first != nil && keys.IsEntry(name, first) {
-		if handedOff, err = c.handOffDetached(limit, lock, first); err != nil {
+		handedOff, err = c.handOffDetached(limit, lock, first)
+		if err != nil {
 			return err
 		}
 	}
-	switch existed, err := c.etcd.Revoke(limit, lock.Lease); {
-	case handedOff: // the lease has no key, so it can be left to expire
-		return nil
-	case err == nil && !existed:
-		return errGone
-	default:
+
+	existed, err := c.etcd.Revoke(limit, lock.Lease)
+	if handedOff {
+		return nil // the lease has no key, so after an error it can be left to expire
+	}
+	if err != nil {
 		return err
 	}
+	if !existed {
+		return errGone
+	}
+	return nil
 }
 
 // readWithFirstWaiter returns a lock's key and the first entry in its queue. Either may be nil.
 func (c *Client) readWithFirstWaiter(limit etcd.Limit, name string) (lock, first *mvccpb.KeyValue, err error) {
-	r := c.etcd.Commit(limit, &pb.TxnRequest{Success: []*pb.RequestOp{keys.Get(name), keys.EntryAfter(name, 0)}})
+	r := c.etcd.Commit(limit, &pb.TxnRequest{
+		Success: []*pb.RequestOp{keys.Get(name), keys.EntryAfter(name, 0)},
+	})
 	switch {
 	case errors.Is(r.Err, rpctypes.ErrPermissionDenied): // the user may only be permitted the lock itself
 		lock, _, err = c.etcd.Read(limit, name)
@@ -232,25 +277,32 @@ func (c *Client) readWithFirstWaiter(limit etcd.Limit, name string) (lock, first
 // caller can still release the lock by revoking its lease.
 func (c *Client) handOffDetached(limit etcd.Limit, lock, entry *mvccpb.KeyValue) (released bool, err error) {
 	name := string(lock.Key)
+	stillHeld := keys.Written(name, lock.ModRevision, lock.Lease)
+	stillWaiting := keys.Unchanged(string(entry.Key), entry.ModRevision)
+
 	// The name isn't reserved, so a group commit could contain a second write to the same key.
 	r := c.etcd.CommitAlone(limit, &pb.TxnRequest{
-		Compare: append(keys.Written(name, lock.ModRevision, lock.Lease), keys.Unchanged(string(entry.Key), entry.ModRevision)),
+		Compare: append(stillHeld, stillWaiting),
 		Success: keys.Handoff(name, string(entry.Value), entry),
 		Failure: []*pb.RequestOp{keys.Get(name)},
 	})
 	switch {
 	case r.Err != nil && etcd.Classify(r.Err).Transient:
 		return false, r.Err
-	case r.Err != nil:
+	case r.Err != nil: // etcd rejected the handoff
 		return false, nil
 	case r.Value.Succeeded:
 		return true, nil
 	}
-	lost := checkDetached(keys.At(r.Value, 0), lock.ModRevision)
-	if lost != nil && r.Pending { // an earlier attempt has probably handed the lock off
-		return true, nil
+
+	lostErr := checkDetached(keys.At(r.Value, 0), lock.ModRevision)
+	if lostErr == nil {
+		return false, nil // the lock is unchanged, so the waiter has left
 	}
-	return false, lost
+	if r.Pending {
+		return true, nil // an earlier attempt has probably handed the lock off
+	}
+	return false, lostErr
 }
 
 // checkDetached returns an error that wraps ErrLost unless lock is detached and has this token.

@@ -24,17 +24,22 @@ type denial struct {
 func (p *jobPermissions) of(job string) (recordKeys int, noQueue bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return keys.RecordKeys - p.denied[job].keys, p.denied[job].queue
+
+	d := p.denied[job]
+	return keys.RecordKeys - d.keys, d.queue
 }
 
 // limitRecord notes that only the first n keys of a job's record are permitted.
 func (p *jobPermissions) limitRecord(job string, n int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if p.denied == nil {
 		p.denied = map[string]denial{}
 	}
-	p.denied[job] = denial{keys.RecordKeys - n, p.denied[job].queue}
+	d := p.denied[job]
+	d.keys = keys.RecordKeys - n
+	p.denied[job] = d
 }
 
 // denyQueue notes that etcd has denied access to a lock's queue. It does nothing unless the lock
@@ -42,7 +47,9 @@ func (p *jobPermissions) limitRecord(job string, n int) {
 func (p *jobPermissions) denyQueue(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if d, ok := p.denied[name]; ok {
-		p.denied[name] = denial{d.keys, true}
+		d.queue = true
+		p.denied[name] = d
 	}
 }
