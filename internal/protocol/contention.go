@@ -2,7 +2,6 @@ package protocol
 
 import (
 	"context"
-	"slices"
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,20 +16,34 @@ import (
 // call starts a watch, which lasts until there is a waiter, h ends, or a [Retrier] gives up.
 func (c *Client) Contended(h *holds.Hold) <-chan struct{} {
 	return c.names.Contended(h, func(outer context.Context) bool {
-		ctx, found := context.WithCancel(outer)
-		defer found()
-		retrier := c.NewRetrier(h.Name)
-		err := retrier.repeat(ctx, func() error {
-			if name, ok := keys.RWLockOf(h.Name); ok && strings.HasPrefix(h.Name, keys.Readers(name)) {
-				return c.watchDoor(ctx, name, found)
-			}
-			return c.watchQueue(ctx, h, retrier, found)
-		})
-		if ctx.Err() == nil && !c.Closed() {
-			c.log.Warn("locker: cannot watch for waiters; Contended will miss other clients", "key", h.Name, "cause", err)
-		}
-		return ctx.Err() != nil && outer.Err() == nil
+		return c.awaitWaiter(outer, h)
 	})
+}
+
+// awaitWaiter blocks until etcd has a waiter for h's lock, and reports true. It reports false if
+// the context is done or a [Retrier] gives up first.
+func (c *Client) awaitWaiter(outer context.Context, h *holds.Hold) bool {
+	// The watch reports a waiter by canceling ctx, which also stops the watch.
+	ctx, found := context.WithCancel(outer)
+	defer found()
+
+	retrier := c.NewRetrier(h.Name)
+	err := retrier.repeat(ctx, func() error {
+		name, isRW := keys.RWLockOf(h.Name)
+		if isRW && strings.HasPrefix(h.Name, keys.Readers(name)) {
+			return c.watchDoor(ctx, name, found) // no one queues for a reader key
+		}
+		return c.watchQueue(ctx, h, retrier, found)
+	})
+
+	gaveUp := ctx.Err() == nil && !c.Closed()
+	if gaveUp {
+		c.log.Warn("locker: cannot watch for waiters; Contended will miss other clients",
+			"key", h.Name, "cause", err)
+	}
+
+	foundWaiter := ctx.Err() != nil && outer.Err() == nil
+	return foundWaiter
 }
 
 // watchDoor calls the found callback when a writer has acquired a read-write lock's door, and is
@@ -42,6 +55,7 @@ func (c *Client) watchDoor(ctx context.Context, name string, found func()) error
 		}
 	})
 	defer leave()
+
 	select {
 	case <-following.Done():
 		return context.Cause(following)
@@ -53,14 +67,11 @@ func (c *Client) watchDoor(ctx context.Context, name string, found func()) error
 // watchQueue calls the found callback when the queue has an entry for a client that could be given
 // h's lock.
 func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier, found func()) error {
-	queue := keys.QueueOf(h.Name)
-	prefix := queue + keys.QueueInfix
-	waits := func(entry *mvccpb.KeyValue) bool {
-		_, fits := keys.SlotFor(h.Name, entry)
-		return (fits || queue == h.Name) && !c.abandoned(h.Lease, queue, entry)
-	}
+	prefix := keys.QueueOf(h.Name) + keys.QueueInfix
+
 	changed := func(e etcd.Event) {
-		if !e.Deleted && e.KV.ModRevision > h.Token && waits(e.KV) { // a watch may replay older changes
+		isNew := !e.Deleted && e.KV.ModRevision > h.Token // a watch may replay older changes
+		if isNew && c.waitsFor(h, e.KV) {
 			found()
 		}
 	}
@@ -68,24 +79,48 @@ func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier
 		if !missed {
 			return nil
 		}
-		// Read one entry first, and the whole queue (limit 0) only if necessary. One entry is
-		// nearly always enough, and a queue can be long.
-		for _, limit := range []int64{1, 0} {
-			r := c.etcd.Commit(c.etcd.Patiently(ctx), &pb.TxnRequest{Success: []*pb.RequestOp{keys.Page(prefix, prefix, limit)}})
-			if r.Err != nil {
-				return r.Err
-			}
-			retrier.Accepted()
-			page := r.Value.Responses[0].GetResponseRange()
-			if slices.ContainsFunc(page.Kvs, waits) {
-				found()
-				break
-			}
-			if !page.More {
-				break
+		waiting, err := c.hasWaiter(ctx, h, prefix, retrier)
+		if waiting {
+			found()
+		}
+		return err
+	}
+	return c.observe(ctx, prefix, etcd.WatchOptions{Prefix: true}, nil /* wake */, changed, read)
+}
+
+// hasWaiter reads the queue entries under prefix, and reports whether one of them waits for h's
+// lock. It tells the retrier about each successful read.
+func (c *Client) hasWaiter(ctx context.Context, h *holds.Hold, prefix string, retrier *Retrier) (bool, error) {
+	// One entry is nearly always enough, and a queue can be long.
+	const wholeQueue = 0
+	for _, pageSize := range []int64{1, wholeQueue} {
+		res := c.etcd.Commit(c.etcd.Patiently(ctx), &pb.TxnRequest{
+			Success: []*pb.RequestOp{keys.Page(prefix, prefix, pageSize)},
+		})
+		if res.Err != nil {
+			return false, res.Err
+		}
+		retrier.Accepted()
+
+		page := res.Value.Responses[0].GetResponseRange()
+		for _, entry := range page.Kvs {
+			if c.waitsFor(h, entry) {
+				return true, nil
 			}
 		}
-		return nil
+		if !page.More {
+			break
+		}
 	}
-	return c.observe(ctx, prefix, etcd.WatchOptions{Prefix: true}, nil, changed, read)
+	return false, nil
+}
+
+// waitsFor reports whether a queue entry belongs to a client that could be given h's lock.
+func (c *Client) waitsFor(h *holds.Hold, entry *mvccpb.KeyValue) bool {
+	if isSlot(h.Name) {
+		if _, fits := keys.SlotFor(h.Name, entry); !fits {
+			return false // the slot's number is beyond the waiter's slot count
+		}
+	}
+	return !c.abandoned(h.Lease, keys.QueueOf(h.Name), entry)
 }

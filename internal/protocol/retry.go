@@ -41,29 +41,50 @@ type Retrier struct {
 func (c *Client) NewRetrier(key string) *Retrier { return &Retrier{client: c, key: key} }
 
 // Accepted records that etcd has accepted one of the call's requests.
-func (r *Retrier) Accepted() { r.accepted, r.rejectedSince = true, time.Time{} }
+func (r *Retrier) Accepted() {
+	r.accepted = true
+	r.rejectedSince = time.Time{}
+}
 
 // Backoff reports whether the call should be retried after err, and how long to pause first.
 func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	if errors.As(err, new(interrupted)) {
-		r.Accepted()
+		r.Accepted() // an earlier request of the failed wait succeeded
 	}
+
 	switch {
 	case errors.Is(err, holds.ErrClosed), errors.Is(err, etcd.ErrConnClosed):
 		return 0, false
-	case errors.Is(err, holds.ErrLost), errors.Is(err, rpctypes.ErrNoSpace), // an operator can free up space
-		errors.Is(err, etcd.ErrTwoClusters) && r.accepted, // clears one TTL after a restore
-		etcd.IsRotating(err),
-		etcd.Classify(err).Transient:
+	case r.canClear(err):
 		return etcd.MaxBackoff, true
-	case !r.accepted:
+	case !r.accepted: // etcd has rejected the call from the start
 		return 0, false
-	case r.rejectedSince.IsZero():
-		r.rejectedSince = time.Now()
-		r.client.log.Warn("locker: etcd rejected a long-running call; retrying", "key", r.key, "ends_in", maxRejected, "cause", err)
 	}
-	rejected := time.Since(r.rejectedSince)
-	return min(max(rejected, etcd.MaxBackoff), maxRejectedBackoff), rejected < maxRejected
+
+	if r.rejectedSince.IsZero() {
+		r.rejectedSince = time.Now()
+		r.client.log.Warn("locker: etcd rejected a long-running call; retrying",
+			"key", r.key, "ends_in", maxRejected, "cause", err)
+	}
+
+	// Pausing for as long as the rejections have lasted makes the backoff exponential.
+	rejectedFor := time.Since(r.rejectedSince)
+	pause = max(rejectedFor, etcd.MaxBackoff)
+	pause = min(pause, maxRejectedBackoff)
+	return pause, rejectedFor < maxRejected
+}
+
+// canClear reports whether err can clear without a restart of the program.
+func (r *Retrier) canClear(err error) bool {
+	switch {
+	case errors.Is(err, holds.ErrLost):
+		return true // the lock can be acquired again
+	case errors.Is(err, rpctypes.ErrNoSpace):
+		return true // an operator can free up space
+	case errors.Is(err, etcd.ErrTwoClusters) && r.accepted:
+		return true // clears one TTL after a restore
+	}
+	return etcd.IsRotating(err) || etcd.Classify(err).Transient
 }
 
 // repeat calls the attempt function, with backoff, until ctx is done or the Retrier gives up.
