@@ -14,9 +14,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/queue"
 )
 
-// maxHandoffTries is how many times a release tries to hand the lock to the first waiter. If the queue
-// keeps changing, the release deletes the key instead, and the first waiter acquires the lock with
-// its own transaction.
+// maxHandoffTries is how many times a release tries to hand the lock to the first waiter. If the
+// queue keeps changing, the release deletes the key instead, and the first waiter acquires the lock
+// with its own transaction.
 const maxHandoffTries = 3
 
 // A release is the state of one attempt to give up a lock in etcd. In order of preference, it:
@@ -69,7 +69,7 @@ func (r *release) guessQueue(e *queue.Entry) {
 func readQueue(lock string) *pb.RequestOp {
 	name := keys.QueueOf(lock)
 	read := keys.EntryAfter(name, 0)
-	if name != lock { // a slot; see commitSlot
+	if name != lock { // a slot; see slotTxn
 		read.GetRequestRange().Limit = maxSuccessors
 	}
 	return read
@@ -215,8 +215,8 @@ func (r *release) ifOurs(also *pb.Compare, ops ...*pb.RequestOp) *pb.TxnRequest 
 	return txn
 }
 
-// elseBranch returns a function that builds the else branch of the next transaction, which reads the key
-// and the queue.
+// elseBranch returns a function that builds the else branch of the next transaction, which reads
+// the key and the queue.
 func (r *release) elseBranch() func() []*pb.RequestOp {
 	// Copy the fields, because the function may be called later, from another goroutine.
 	name := r.grant.Name

@@ -17,7 +17,8 @@ const (
 	// requests while it loads its routes, and a role can be missing while an operator replaces it.
 	maxRejected = time.Minute
 
-	// maxRejectedBackoff caps the backoff between rejected attempts. Each attempt may cost etcd a login.
+	// maxRejectedBackoff caps the backoff between rejected attempts. Each attempt may cost etcd a
+	// login.
 	maxRejectedBackoff = 5 * time.Second
 )
 
