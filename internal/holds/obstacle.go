@@ -48,8 +48,8 @@ func (w *Waiter) Met(o Obstacle) Obstacle {
 	return o
 }
 
-// currentObstacle returns the obstacle for the name's waiters.
-func (r *record) currentObstacle() Obstacle {
+// obstacleLocked returns the obstacle for the name's waiters.
+func (r *record) obstacleLocked() Obstacle {
 	switch {
 	case r.hold != nil:
 		return HeldBy(r.hold.value)

@@ -14,7 +14,7 @@ func (t *Table) Withdrawn(name string) <-chan struct{} {
 	if r := t.records[name]; r == nil || r.state == Held {
 		t.endWithdrawalLocked(name)
 	} else {
-		t.passOnLocked(name, r)
+		t.dispatchLocked(name, r)
 	}
 	return done
 }
