@@ -28,7 +28,7 @@ func (r removal) isHandoff(lock *mvccpb.KeyValue) bool {
 // remaining returns how much longer to wait for the mirror's watch to deliver the second half of a
 // handoff. If the result is zero or less, only a read can show whether there was a handoff.
 func (r removal) remaining(locks *Mirror) time.Duration {
-	if r.revision == 0 || !locks.awaits(r.revision) {
+	if r.revision == 0 || !locks.mayDeliver(r.revision) {
 		return 0
 	}
 	return maxHandoffGap - time.Since(r.seen)
