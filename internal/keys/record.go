@@ -99,7 +99,7 @@ func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 // status.
 type Update struct {
 	Record
-	tick, run bool
+	writeTick, writeRun bool
 }
 
 // Start returns the update for a schedule that starts at now.
@@ -108,7 +108,7 @@ func (r Record) Start(now time.Time, next func(time.Time) time.Time) Update {
 	// their schedule for a schedule change.
 	r.Tick = now.Truncate(time.Second).Add(time.Duration(max(1, now.Nanosecond())))
 	r.From, r.Next = time.Time{}, next(r.Tick)
-	return Update{Record: r, tick: true}
+	return Update{Record: r, writeTick: true}
 }
 
 // Expect returns the update for a schedule whose first tick after from is next.
@@ -124,7 +124,7 @@ func (r Record) Expect(from, next time.Time) Update {
 func (r Record) Succeed(run Success, next time.Time) Update {
 	run.Began, run.Ended = run.Began.Truncate(time.Second), run.Ended.Truncate(time.Second) // as in FormatRun
 	r = Record{Tick: run.Tick, Success: run, Attempt: Attempt{run.Tick, run.Ended, Succeeded}, Next: next}
-	return Update{Record: r, tick: true, run: true}
+	return Update{Record: r, writeTick: true, writeRun: true}
 }
 
 // Fail returns the update for a run that failed or panicked. Its tick remains due.
@@ -136,23 +136,23 @@ func (r Record) Fail(a Attempt) Update {
 
 // Skip completes the tick of a failed run, so that it is not retried.
 func (u Update) Skip(next time.Time) Update {
-	u.Tick, u.From, u.Next, u.tick = u.Attempt.Tick, time.Time{}, next, true
+	u.Tick, u.From, u.Next, u.writeTick = u.Attempt.Tick, time.Time{}, next, true
 	return u
 }
 
 // BackOff makes the update rewrite the tick key with its current value after a failed run. Schedule
 // calls of every version react to that write by backing off.
 func (u Update) BackOff() Update {
-	u.tick = true
+	u.writeTick = true
 	return u
 }
 
 // Puts returns the operations that store the update in the first n keys from [OfJob].
 func (u Update) Puts(job string, n int) (ops []*pb.RequestOp) {
-	if u.tick {
+	if u.writeTick {
 		ops = append(ops, Put(Tick(job), FormatTick(u.Tick), 0))
 	}
-	if u.run && n > 1 {
+	if u.writeRun && n > 1 {
 		ops = append(ops, Put(Run(job), FormatRun(u.Success.Began, u.Success.Ended, u.Success.Value), 0))
 	}
 	if n > 2 {

@@ -17,8 +17,8 @@ const (
 	// with another schedule, such as a canary, may have recorded that tick and then stopped.
 	reviewInterval = 15 * time.Minute
 
-	// draws is how many calls with the same argument measure a schedule's jitter.
-	draws = 32
+	// jitterSamples is how many calls with the same argument measure a schedule's jitter.
+	jitterSamples = 32
 )
 
 // A Replica is what one call to Schedule knows about its job. It is immutable: methods that change
@@ -33,19 +33,19 @@ type Replica struct {
 	complete bool        // that read included the recorded next tick
 	seen     time.Time   // when the replica first read the record's tick
 
-	failed  time.Time     // tick of this replica's failed run, until the next read
-	backoff time.Duration // after the last failure; 0 if the job is not failing
-	retry   time.Time     // when that backoff is over
+	failedTick time.Time     // tick of this replica's failed run, until the next read
+	backoff    time.Duration // after the last failure; 0 if the job is not failing
+	retryAt    time.Time     // when that backoff is over
 
-	review   time.Time // when to compare the recorded next tick with the schedule; zero for never
+	reviewAt time.Time // when to compare the recorded next tick with the schedule; zero for never
 	outdated bool      // that comparison found the recorded tick missing or different
 }
 
 // New returns the Replica for a Schedule call that starts at now. schedule returns the first tick
 // after a given time.
 func New(schedule func(time.Time) time.Time, now time.Time) Replica {
-	r := Replica{schedule: schedule, started: now, review: now}
-	ticks := make([]time.Time, draws)
+	r := Replica{schedule: schedule, started: now, reviewAt: now}
+	ticks := make([]time.Time, jitterSamples)
 	for i := range ticks {
 		ticks[i] = r.next(now)
 	}
@@ -68,11 +68,11 @@ func (r Replica) At(now time.Time) Replica {
 			*t = now
 		}
 	}
-	if end := now.Add(r.backoff); end.Before(r.retry) {
-		r.retry = end
+	if end := now.Add(r.backoff); end.Before(r.retryAt) {
+		r.retryAt = end
 	}
-	if end := now.Add(reviewInterval); end.Before(r.review) {
-		r.review = now
+	if end := now.Add(reviewInterval); end.Before(r.reviewAt) {
+		r.reviewAt = now
 	}
 	return r
 }
@@ -86,35 +86,37 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, comp
 	case advanced && revision == 0: // an operator deleted the key, so rely on memory
 		record, advanced, complete = r.record, false, false
 	case advanced: // compare values, because a restored cluster may repeat a revision
-		r.seen, r.backoff, r.retry = now, 0, time.Time{}
+		r.seen, r.backoff, r.retryAt = now, 0, time.Time{}
 	case revision != r.revision && revision != 0:
 		r = r.backOff(now, record)
 	}
 	// Older clients record no next tick. Once keeps the recorded one, although its run moves the
 	// ticks of a schedule that counts from the last run.
 	unrecorded := advanced && (record.Next.IsZero() || record.Next.Equal(r.record.Next))
-	r.record, r.revision, r.complete, r.failed = record, revision, complete, time.Time{}
+	r.record, r.revision, r.complete, r.failedTick = record, revision, complete, time.Time{}
 
 	// Replicas that disagree overwrite each other's next tick, but only once per review.
 	reviewing, disagrees := r.reviewIsDue(now), complete && r.expectsOtherTick()
 	r.outdated = disagrees && (reviewing || r.outdated || unrecorded)
 	switch {
 	case !permitted:
-		r.review = time.Time{}
+		r.reviewAt = time.Time{}
 	case reviewing || !disagrees:
-		r.review = now.Add(reviewInterval)
+		r.reviewAt = now.Add(reviewInterval)
 	}
 	return r
 }
 
-func (r Replica) reviewIsDue(now time.Time) bool { return !r.review.IsZero() && !now.Before(r.review) }
+func (r Replica) reviewIsDue(now time.Time) bool {
+	return !r.reviewAt.IsZero() && !now.Before(r.reviewAt)
+}
 
 // SkipReview is called after a request has failed. If the request was only part of a periodic
 // review, it returns the replica's state without that review, and true. An etcd outage between two
 // ticks then doesn't affect the job.
 func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
 	later := r
-	later.review, later.outdated = now.Add(reviewInterval), false
+	later.reviewAt, later.outdated = now.Add(reviewInterval), false
 	if now.Sub(r.started) < reviewInterval || later.Decide(now).Action != Wait {
 		return r, false
 	}
@@ -124,14 +126,14 @@ func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
 // backOff doubles the backoff after a run has failed on any replica. The backoff is cut short by
 // the tick that follows the failed one.
 func (r Replica) backOff(now time.Time, record keys.Record) Replica {
-	failed := r.failed
+	failed := r.failedTick
 	if failed.IsZero() && record.Attempt.Outcome == keys.Failed && !record.Attempt.Ended.Equal(r.record.Attempt.Ended) {
 		failed = record.Attempt.Tick
 	}
 	r.backoff = min(max(2*r.backoff, minBackoff), maxBackoff)
-	r.retry = now.Add(r.backoff)
-	if next := r.next(cmp.Or(failed, now)); !next.IsZero() && next.Before(r.retry) {
-		r.retry = next
+	r.retryAt = now.Add(r.backoff)
+	if next := r.next(cmp.Or(failed, now)); !next.IsZero() && next.Before(r.retryAt) {
+		r.retryAt = next
 	}
 	return r
 }
@@ -167,6 +169,6 @@ func (r Replica) Finish(d Decision, outcome keys.Outcome, began, ended time.Time
 	if outcome == keys.Panicked { // a retry would crash every replica in turn
 		return r, failure.Skip(d.Next)
 	}
-	r.failed = d.Tick
+	r.failedTick = d.Tick
 	return r, failure.BackOff()
 }

@@ -53,8 +53,8 @@ func (r Replica) Decide(now time.Time) Decision {
 		// The record must show that a tick is due before the run starts. If the run is interrupted,
 		// the next replica would otherwise see a schedule change, and skip the tick.
 		return Decision{Action: Record, Update: r.record.Expect(from, first)}
-	case now.Before(r.retry):
-		return Decision{Action: BackOff, Until: r.retry}
+	case now.Before(r.retryAt):
+		return Decision{Action: BackOff, Until: r.retryAt}
 	}
 	tick, next := r.latestTick(first, now)
 	return Decision{Action: Run, Tick: tick, Next: next}

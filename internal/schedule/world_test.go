@@ -214,7 +214,7 @@ func (w *world) step(p *process) time.Time {
 	}
 	switch d := w.store.decide(&p.Replica, w.now); {
 	case d.Action == Wait:
-		return earliest(d.Until, cmp.Or(p.review, forever))
+		return earliest(d.Until, cmp.Or(p.reviewAt, forever))
 	case w.running != nil:
 		return forever
 	case d.Action == BackOff:

@@ -12,17 +12,17 @@ const maxPending = 10_000
 // because [Feed.Add] doesn't wait for it. While maxPending values are buffered, new ones are
 // dropped.
 type Feed[T any] struct {
-	f     func(v T, missed int) // missed is how many values were dropped before v
-	tasks *Group                // runs pass
+	callback func(v T, missed int) // missed is how many values were dropped before v
+	tasks    *Group                // runs pass
 
-	mu      sync.Mutex // guards the fields below
-	pending []fed[T]
-	missed  int   // values dropped since the last one that was buffered
-	total   int64 // values dropped in total
-	passing bool  // whether pass is running; it exits when pending is empty
+	mu         sync.Mutex // guards the fields below
+	pending    []feedItem[T]
+	missed     int   // values dropped since the last one that was buffered
+	total      int64 // values dropped in total
+	delivering bool  // whether pass is running; it exits when pending is empty
 }
 
-type fed[T any] struct {
+type feedItem[T any] struct {
 	value  T
 	missed int
 }
@@ -43,7 +43,7 @@ func NewFeed[T any](ctx context.Context, f func(v T, missed int)) *Feed[T] {
 	if !ok {
 		tasks = new(Group)
 	}
-	return &Feed[T]{f: f, tasks: tasks}
+	return &Feed[T]{callback: f, tasks: tasks}
 }
 
 // Add queues v for the callback, or drops it if the buffer is full. It never blocks.
@@ -55,10 +55,10 @@ func (f *Feed[T]) Add(v T) {
 		f.total++
 		return
 	}
-	f.pending = append(f.pending, fed[T]{v, f.missed})
+	f.pending = append(f.pending, feedItem[T]{v, f.missed})
 	f.missed = 0
-	if !f.passing {
-		f.passing = f.tasks.Go(f.pass)
+	if !f.delivering {
+		f.delivering = f.tasks.Go(f.deliver)
 	}
 }
 
@@ -69,19 +69,19 @@ func (f *Feed[T]) Missed() int64 {
 	return f.total
 }
 
-func (f *Feed[T]) pass() {
+func (f *Feed[T]) deliver() {
 	for v, ok := f.next(); ok; v, ok = f.next() {
-		f.f(v.value, v.missed)
+		f.callback(v.value, v.missed)
 	}
 }
 
 // next removes and returns the first buffered value. If there is none, it returns false, and pass
 // must return.
-func (f *Feed[T]) next() (v fed[T], ok bool) {
+func (f *Feed[T]) next() (v feedItem[T], ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if len(f.pending) == 0 {
-		f.pending, f.passing = nil, false
+		f.pending, f.delivering = nil, false
 		return v, false
 	}
 	v, f.pending[0] = f.pending[0], v // clear the slot so that the value can be collected
