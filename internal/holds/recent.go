@@ -26,6 +26,7 @@ func (r *recentNames) add(name string) {
 // Knows reports whether the client is using a name, or has used it recently.
 func (t *Table) Knows(name string) bool {
 	hash := maphash.String(nameSeed, name)
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	_, newer := t.recent.newer[hash]

@@ -6,19 +6,22 @@ package holds
 func (t *Table) Withdrawn(name string) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	done := t.withdrawing[name]
 	if done == nil {
 		done = make(chan struct{})
 		t.withdrawing[name] = done
 	}
+
 	if r := t.records[name]; r == nil || r.state == Held {
 		t.endWithdrawalLocked(name)
 	} else {
-		t.dispatchLocked(name, r)
+		t.dispatchLocked(name, r) // ends the withdrawal if it is complete, and wakes any owner
 	}
 	return done
 }
 
+// endWithdrawalLocked closes the channel that [Table.Withdrawn] has returned for name, if any.
 func (t *Table) endWithdrawalLocked(name string) {
 	if done := t.withdrawing[name]; done != nil {
 		close(done)
