@@ -61,6 +61,7 @@ func FormatRun(began, ended time.Time, value string) string {
 func ParseRun(text []byte) (began, ended time.Time, value string) {
 	first, rest, _ := strings.Cut(string(text), " ")
 	second, value, _ := strings.Cut(rest, " ")
+
 	began, errBegan := time.Parse(time.RFC3339, first)
 	ended, errEnded := time.Parse(time.RFC3339, second)
 	if errBegan != nil || errEnded != nil {

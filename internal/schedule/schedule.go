@@ -4,6 +4,10 @@
 // [Replica.Decide] is a pure function of the job's record, the schedule and the time. The caller
 // acts on a decision only after it has acquired the job's lock, passed the current record to
 // [Replica.Observe], and decided again.
+//
+// A tick is a time at which the job is due. The record holds the last completed tick, and the next
+// tick that its writer expected, which reveals a schedule change. In a periodic review, a replica
+// compares that next tick with its own, and corrects the record if they differ.
 package schedule
 
 import (
@@ -64,8 +68,9 @@ func (r Replica) Decide(now time.Time) Decision {
 // ticks. from is the time that the tick was computed from.
 func (r Replica) firstTick() (from, first time.Time) {
 	if limit, ahead := r.recordIsAhead(); ahead {
-		return limit, r.next(limit)
+		return limit, r.next(limit) // a fast clock must not suppress the ticks after limit
 	}
+
 	from = r.record.Origin()
 	if from.After(r.started) { // a replica that started later can't skip this one's ticks
 		from = r.record.Tick
@@ -76,18 +81,26 @@ func (r Replica) firstTick() (from, first time.Time) {
 		// Either the schedule is unchanged, or no next tick is recorded and we can't tell. Assume
 		// that it is unchanged, because a lost run is worse than an early one.
 		return from, first
+
 	case !recorded.After(r.started):
 		// The recorded tick was already due when this replica started, so it still runs despite the
 		// new schedule.
 		return from, recorded.Local()
+
 	case first.IsZero():
+		// The new schedule has no more ticks.
 		return from, first
+
 	case r.isJitter(recorded, first):
+		// The schedule is unchanged, and all replicas follow the jitter that was recorded.
 		return from, recorded.Local()
+
 	case !first.After(r.started):
 		// The schedule has changed, and this tick predates the new schedule, so skip it.
 		return r.started, r.next(r.started)
 	}
+
+	// The schedule has changed, and its first tick comes after this replica started.
 	return from, first
 }
 
@@ -125,6 +138,7 @@ func (r Replica) latestTick(tick, now time.Time) (latest, next time.Time) {
 			tick = next
 		}
 	}
+
 	for {
 		next := r.next(tick)
 		if next.IsZero() || next.After(now) {

@@ -145,6 +145,7 @@ func (b *Balancer) freePartitions(v View, share keys.Share) (free []int) {
 	for _, partition := range v.Workers {
 		hasWorker[partition] = true
 	}
+
 	for partition := share.From; partition < b.partitions; partition++ {
 		if !hasWorker[partition] && v.Tokens[partition] == 0 {
 			free = append(free, partition)

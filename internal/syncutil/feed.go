@@ -13,15 +13,16 @@ const maxPending = 10_000
 // dropped.
 type Feed[T any] struct {
 	callback func(v T, missed int) // missed is how many values were dropped before v
-	tasks    *Group                // runs pass
+	tasks    *Group                // runs deliver
 
 	mu         sync.Mutex // guards the fields below
 	pending    []feedItem[T]
 	missed     int   // values dropped since the last one that was buffered
 	total      int64 // values dropped in total
-	delivering bool  // whether pass is running; it exits when pending is empty
+	delivering bool  // whether deliver is running; it exits when pending is empty
 }
 
+// A feedItem holds the arguments for one call of a [Feed]'s callback.
 type feedItem[T any] struct {
 	value  T
 	missed int
