@@ -21,34 +21,43 @@ type contention struct {
 func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if h.contention != nil {
 		return h.contention.signal
 	}
-	h.contention = &contention{signal: make(chan struct{}), stop: func() {}}
-	switch {
-	case h.ended():
-	case !t.records[h.Name].waiters.empty():
-		h.contendLocked()
-	default:
-		var ctx context.Context
-		ctx, h.contention.stop = context.WithCancel(t.open)
-		t.tasks.Go(func() {
-			if await(ctx) {
-				t.mu.Lock()
-				defer t.mu.Unlock()
-				h.contendLocked()
-			}
-		})
+
+	signal := make(chan struct{})
+	h.contention = &contention{signal: signal, stop: func() {}}
+	if h.ended() {
+		return signal // never closed, because h is no longer in anyone's way
 	}
-	return h.contention.signal
+	if !t.records[h.Name].waiters.empty() {
+		h.contendLocked() // the waiter is in this client, so there is no need to ask etcd
+		return signal
+	}
+
+	ctx, cancel := context.WithCancel(t.open)
+	h.contention.stop = cancel
+	t.tasks.Go(func() {
+		found := await(ctx)
+		if found {
+			t.mu.Lock()
+			defer t.mu.Unlock()
+			h.contendLocked()
+		}
+	})
+	return signal
 }
 
-// contendLocked tells the holder of h, and the holders of its parts, that there is a waiter.
+// contendLocked tells the holder of h, and the holders of its parts, that there is a waiter. The
+// caller holds Table.mu.
 func (h *Hold) contendLocked() {
-	if c := h.contention; c != nil && !h.ended() && !syncutil.Closed(c.signal) {
+	c := h.contention // nil unless the holder has asked to be told
+	if c != nil && !h.ended() && !syncutil.Closed(c.signal) {
 		close(c.signal)
-		c.stop()
+		c.stop() // one waiter is enough, so stop looking in etcd
 	}
+
 	if h.parts != nil {
 		for part := range h.parts.active {
 			part.contendLocked()

@@ -24,7 +24,8 @@ func (o Obstacle) Exists() bool { return o.Taken || !o.Cleared.IsZero() }
 // unchanged.
 func (o Obstacle) Past() Obstacle {
 	if o.Taken {
-		o.Taken, o.Cleared = false, time.Now()
+		o.Taken = false
+		o.Cleared = time.Now()
 	}
 	return o
 }

@@ -13,10 +13,13 @@ type recentNames struct{ newer, older map[uint64]struct{} }
 
 var nameSeed = maphash.MakeSeed()
 
+// add remembers name, and may forget the oldest names to make room.
 func (r *recentNames) add(name string) {
 	if r.newer == nil || len(r.newer) == maxRecent {
+		// Start a new generation, and reuse the map of the one that is forgotten.
 		r.newer, r.older = r.older, r.newer
-		if clear(r.newer); r.newer == nil {
+		clear(r.newer)
+		if r.newer == nil {
 			r.newer = map[uint64]struct{}{}
 		}
 	}
