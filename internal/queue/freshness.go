@@ -16,7 +16,10 @@ const (
 )
 
 // read records that the cache was filled by a read at revision.
-func (f *freshness) read(revision int64) { f.level, f.asOf = fresh, revision }
+func (f *freshness) read(revision int64) {
+	f.level = fresh
+	f.asOf = revision
+}
 
 // opened records that a watch was opened at revision. The watch won't report earlier changes, so
 // there is a gap if the last read is older than that.
@@ -26,5 +29,9 @@ func (f *freshness) opened(revision int64) {
 	}
 }
 
-// missed records that a watch may have missed a change.
-func (f *freshness) missed() { f.level = max(f.level, unverified) }
+// missed records that a watch may have missed a change. A stale cache stays stale.
+func (f *freshness) missed() {
+	if f.level == fresh {
+		f.level = unverified
+	}
+}

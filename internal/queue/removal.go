@@ -19,16 +19,19 @@ type removal struct {
 	seen     time.Time
 }
 
+// foundByRead reports whether a read discovered the deletion, rather than the entry's watch.
+func (r removal) foundByRead() bool { return r.revision == 0 }
+
 // isHandoff reports whether the lock key could have been put by the commit that deleted the entry.
 // The caller must have checked that the key is under this client's lease.
 func (r removal) isHandoff(lock *mvccpb.KeyValue) bool {
-	return r.revision == 0 || r.revision == lock.ModRevision
+	return r.foundByRead() || r.revision == lock.ModRevision
 }
 
 // remaining returns how much longer to wait for the mirror's watch to deliver the second half of a
 // handoff. If the result is zero or less, only a read can show whether there was a handoff.
 func (r removal) remaining(locks *Mirror) time.Duration {
-	if r.revision == 0 || !locks.mayDeliver(r.revision) {
+	if r.foundByRead() || !locks.mayDeliver(r.revision) {
 		return 0
 	}
 	return maxHandoffGap - time.Since(r.seen)
