@@ -39,21 +39,29 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 	queues := map[string][]*mvccpb.KeyValue{}
 	for _, kv := range kvs {
 		name, queued := LockOf(string(kv.Key))
-		if name = strings.TrimPrefix(name, root); queued {
+		name = strings.TrimPrefix(name, root)
+		if queued {
 			queues[name] = append(queues[name], kv)
 		} else {
 			list = append(list, NewHolder(name, kv))
 		}
 	}
+
 	for i := range list {
-		list[i].addWaiters(queues[list[i].Name])
-		delete(queues, list[i].Name)
+		holder := &list[i]
+		holder.addWaiters(queues[holder.Name])
+		delete(queues, holder.Name)
 	}
-	for name, queue := range queues { // queues without a lock key: free locks and semaphores
-		list = append(list, NewHolder(name, nil))
-		list[len(list)-1].addWaiters(queue)
+
+	// The remaining queues have no lock key: they belong to free locks and to semaphores.
+	for name, queue := range queues {
+		holder := NewHolder(name, nil)
+		holder.addWaiters(queue)
+		list = append(list, holder)
 	}
-	slices.SortFunc(list, func(a, b Holder) int { // slot 2 comes before slot 10
+
+	// Compare slots as numbers, so that slot 2 comes before slot 10.
+	slices.SortFunc(list, func(a, b Holder) int {
 		return cmp.Or(strings.Compare(a.queue(), b.queue()), cmp.Compare(a.Slot, b.Slot))
 	})
 	return list
@@ -65,22 +73,30 @@ func NewHolder(name string, kv *mvccpb.KeyValue) Holder {
 	if rwlock, ok := RWLockOf(name); ok {
 		h.RWLock = rwlock
 	}
+
 	if kv != nil {
-		h.Value, h.Token, h.Lease = string(kv.Value), kv.ModRevision, kv.Lease
-		h.Semaphore, h.Slot, _ = SlotOf(name)
+		h.Value = string(kv.Value)
+		h.Token = kv.ModRevision
+		h.Lease = kv.Lease
+		h.Semaphore, h.Slot, _ = SlotOf(name) // zero values unless the lock is a slot
 		h.Mode = ModeOf(name, h.Value)
 	}
 	return h
 }
 
+// addWaiters adds the given queue entries to h.Waiters, in the order of the queue.
 func (h *Holder) addWaiters(queue []*mvccpb.KeyValue) {
 	for _, kv := range queue {
 		w := Waiter{Value: string(kv.Value), Lease: kv.Lease, Since: kv.CreateRevision}
 		if semaphore, slots, value, ok := ParseWaiter(h.Name, w.Value); ok {
-			h.Semaphore, h.Slot, w.Slots, w.Value = semaphore, -1, slots, value
+			h.Semaphore = semaphore
+			h.Slot = -1 // h stands for the semaphore's queue, not for one of its slots
+			w.Slots = slots
+			w.Value = value
 		}
 		h.Waiters = append(h.Waiters, w)
 	}
+
 	slices.SortFunc(h.Waiters, func(a, b Waiter) int { return cmp.Compare(a.Since, b.Since) })
 }
 

@@ -35,11 +35,11 @@ func OfJob(job string) []string { return []string{Tick(job), Run(job), Status(jo
 // key and false.
 func JobOf(key string) (job string, ok bool) {
 	for _, suffix := range [...]string{tickSuffix, runSuffix, statusSuffix} {
-		if job, ok = strings.CutSuffix(key, suffix); ok {
-			break
+		if name, found := strings.CutSuffix(key, suffix); found {
+			return name, true
 		}
 	}
-	return job, ok
+	return key, false
 }
 
 // FormatTick returns the value of a [Tick] key.

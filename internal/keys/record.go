@@ -1,7 +1,6 @@
 package keys
 
 import (
-	"cmp"
 	"encoding/json"
 	"time"
 
@@ -68,29 +67,37 @@ func (r Record) Origin() time.Time {
 
 // ParseRecord builds a job's record from the keys that [OfJob] names, any of which may be nil. ok
 // is false if the tick key exists but does not contain a tick.
-//
-// Older clients, and users without permission for the other keys, don't write the status, so it is
-// trusted only if it names the current tick and doesn't predate the creation of the tick key.
-// Without a valid status, the tick is assumed to have succeeded.
 func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 	if tick != nil {
-		if r.Tick, ok = ParseTick(tick.Value); !ok {
+		r.Tick, ok = ParseTick(tick.Value)
+		if !ok {
 			return Record{}, false
 		}
 	}
-	tick, run, status = OrZero(tick), OrZero(run), OrZero(status)
+
+	tick = OrZero(tick)
+	run = OrZero(run)
+	status = OrZero(status)
 	began, ended, value := ParseRun(run.Value)
+
+	// Older clients, and users without permission for the other keys, don't write the status, so it
+	// is trusted only if it names the current tick and doesn't predate the tick key's creation.
 	var stored Record
-	switch {
-	case json.Unmarshal(status.Value, &stored) == nil && stored.Tick.Equal(r.Tick) && status.ModRevision >= tick.CreateRevision:
+	err := json.Unmarshal(status.Value, &stored)
+	if err == nil && stored.Tick.Equal(r.Tick) && status.ModRevision >= tick.CreateRevision {
 		r = stored
-	case run.ModRevision == tick.ModRevision: // one transaction wrote both
-		r.Success = Success{Tick: r.Tick, Ended: ended}
-	default:
+	} else {
+		// Without a valid status, the tick is assumed to have succeeded.
 		r.Success = Success{Tick: r.Tick}
+		if run.ModRevision == tick.ModRevision { // one transaction wrote both
+			r.Success.Ended = ended
+		}
 	}
+
+	// The run key may be left from an earlier run, so use it only if the end times match.
 	if ended.Equal(r.Success.Ended) {
-		r.Success.Began, r.Success.Value = began, value
+		r.Success.Began = began
+		r.Success.Value = value
 	}
 	return r, true
 }
@@ -106,15 +113,19 @@ type Update struct {
 func (r Record) Start(now time.Time, next func(time.Time) time.Time) Update {
 	// Avoid whole seconds: clients built from commit dba4b9b mistake a whole second that is not in
 	// their schedule for a schedule change.
-	r.Tick = now.Truncate(time.Second).Add(time.Duration(max(1, now.Nanosecond())))
-	r.From, r.Next = time.Time{}, next(r.Tick)
+	fraction := max(time.Duration(now.Nanosecond()), time.Nanosecond)
+	r.Tick = now.Truncate(time.Second).Add(fraction)
+
+	r.From = time.Time{}
+	r.Next = next(r.Tick)
 	return Update{Record: r, writeTick: true}
 }
 
 // Expect returns the update for a schedule whose first tick after from is next.
 func (r Record) Expect(from, next time.Time) Update {
-	r.From, r.Next = time.Time{}, next
-	if from.After(r.Tick) {
+	r.Next = next
+	r.From = time.Time{}
+	if from.After(r.Tick) { // a schedule change has skipped the ticks in between
 		r.From = from
 	}
 	return Update{Record: r}
@@ -122,21 +133,36 @@ func (r Record) Expect(from, next time.Time) Update {
 
 // Succeed returns the update for a successful run. next is zero if the schedule is unknown.
 func (r Record) Succeed(run Success, next time.Time) Update {
-	run.Began, run.Ended = run.Began.Truncate(time.Second), run.Ended.Truncate(time.Second) // as in FormatRun
-	r = Record{Tick: run.Tick, Success: run, Attempt: Attempt{run.Tick, run.Ended, Succeeded}, Next: next}
+	// The status has to match the run key, in which FormatRun writes whole seconds.
+	run.Began = run.Began.Truncate(time.Second)
+	run.Ended = run.Ended.Truncate(time.Second)
+
+	// A success replaces the whole record, including any earlier failures.
+	r = Record{
+		Tick:    run.Tick,
+		Success: run,
+		Attempt: Attempt{Tick: run.Tick, Ended: run.Ended, Outcome: Succeeded},
+		Next:    next,
+	}
 	return Update{Record: r, writeTick: true, writeRun: true}
 }
 
 // Fail returns the update for a run that failed or panicked. Its tick remains due.
 func (r Record) Fail(a Attempt) Update {
 	a.Ended = a.Ended.Truncate(time.Second)
-	r.Attempt, r.FailingSince = a, cmp.Or(r.FailingSince, a.Ended)
+	r.Attempt = a
+	if r.FailingSince == (time.Time{}) {
+		r.FailingSince = a.Ended
+	}
 	return Update{Record: r}
 }
 
 // Skip completes the tick of a failed run, so that it is not retried.
 func (u Update) Skip(next time.Time) Update {
-	u.Tick, u.From, u.Next, u.writeTick = u.Attempt.Tick, time.Time{}, next, true
+	u.Tick = u.Attempt.Tick
+	u.From = time.Time{}
+	u.Next = next
+	u.writeTick = true
 	return u
 }
 
@@ -147,16 +173,22 @@ func (u Update) BackOff() Update {
 	return u
 }
 
-// Puts returns the operations that store the update in the first n keys from [OfJob].
+// Puts returns the operations that store the update in the first n keys from [OfJob], which are the
+// ones that the user has permission for.
 func (u Update) Puts(job string, n int) (ops []*pb.RequestOp) {
+	const noLease = 0
+	mayWriteRun := n > 1
+	mayWriteStatus := n > 2
+
 	if u.writeTick {
-		ops = append(ops, Put(Tick(job), FormatTick(u.Tick), 0))
+		ops = append(ops, Put(Tick(job), FormatTick(u.Tick), noLease))
 	}
-	if u.writeRun && n > 1 {
-		ops = append(ops, Put(Run(job), FormatRun(u.Success.Began, u.Success.Ended, u.Success.Value), 0))
+	if u.writeRun && mayWriteRun {
+		run := FormatRun(u.Success.Began, u.Success.Ended, u.Success.Value)
+		ops = append(ops, Put(Run(job), run, noLease))
 	}
-	if n > 2 {
-		ops = append(ops, Put(Status(job), u.format(), 0))
+	if mayWriteStatus {
+		ops = append(ops, Put(Status(job), u.format(), noLease))
 	}
 	return ops
 }
@@ -167,16 +199,33 @@ var lastTime = time.Date(9999, 12, 31, 23, 59, 59, 0, time.UTC)
 
 // format returns the value of the [Status] key.
 func (r Record) format() string {
+	// Omit a next tick that is unknown or already complete, and the time it was computed from.
 	if !r.Next.After(r.Tick) {
-		r.From, r.Next = time.Time{}, time.Time{}
+		r.From = time.Time{}
+		r.Next = time.Time{}
 	}
-	for _, t := range []*time.Time{&r.Tick, &r.Success.Tick, &r.Success.Ended, &r.Attempt.Tick, &r.Attempt.Ended, &r.FailingSince, &r.From, &r.Next} {
-		if *t = t.UTC(); t.After(lastTime) {
-			*t = lastTime
-		} else if t.Before(time.Time{}) {
-			*t = time.Time{}
-		}
-	}
+
+	r.Tick = encodable(r.Tick)
+	r.Success.Tick = encodable(r.Success.Tick)
+	r.Success.Ended = encodable(r.Success.Ended)
+	r.Attempt.Tick = encodable(r.Attempt.Tick)
+	r.Attempt.Ended = encodable(r.Attempt.Ended)
+	r.FailingSince = encodable(r.FailingSince)
+	r.From = encodable(r.From)
+	r.Next = encodable(r.Next)
+
 	text, _ := json.Marshal(r) // fails only for a time that is out of range
 	return string(text)
+}
+
+// encodable returns t in UTC, clamped to a range that RFC 3339 can express.
+func encodable(t time.Time) time.Time {
+	t = t.UTC()
+	if t.After(lastTime) {
+		return lastTime
+	}
+	if t.Before(time.Time{}) {
+		return time.Time{}
+	}
+	return t
 }

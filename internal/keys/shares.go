@@ -17,9 +17,14 @@ type Replica struct {
 // ReplicaOf parses the key of a replica. ok is false if kv does not belong to a replica that shares
 // the partitions of name.
 func ReplicaOf(name string, kv *mvccpb.KeyValue) (r Replica, ok bool) {
-	of, _, isSlot := SlotOf(string(kv.Key))
-	_, knows, _, isValue := ParseWaiter(SlotQueue(of), string(kv.Value))
-	return Replica{kv.ModRevision, knows}, isSlot && of == Replicas(name) && isValue && kv.Lease != 0
+	semaphore, _, isSlot := SlotOf(string(kv.Key))
+	validKey := isSlot && semaphore == Replicas(name)
+
+	// A replica's value has the same format as a semaphore's queue entry.
+	_, partitions, _, validValue := ParseWaiter(SlotQueue(semaphore), string(kv.Value))
+
+	r = Replica{Joined: kv.ModRevision, Knows: partitions}
+	return r, validKey && validValue && kv.Lease != 0
 }
 
 // A Share is one replica's portion of the partitions.
@@ -40,26 +45,47 @@ func ShareOf(replicas []Replica, joined int64) Share {
 	replicas = slices.SortedFunc(slices.Values(replicas), func(a, b Replica) int {
 		return cmp.Or(cmp.Compare(b.Knows, a.Knows), cmp.Compare(a.Joined, b.Joined))
 	})
+
+	// Split off one group after another, from the highest partitions down.
 	for len(replicas) > 0 {
-		// Only the first i+1 replicas know of the partitions in [next, end). The group is the first
-		// i+1 replicas for the smallest i that maximizes those partitions per replica. Its members
-		// are at least as busy as the average replica, so they leave the lower partitions to the
-		// rest.
-		end, group, from := replicas[0].Knows, 0, 0
-		for i := range replicas {
-			next := 0
-			if i+1 < len(replicas) {
-				next = replicas[i+1].Knows
-			}
-			if group == 0 || float64(end-next)/float64(i+1) > float64(end-from)/float64(group) {
-				group, from = i+1, next
-			}
-		}
-		rank := slices.IndexFunc(replicas[:group], func(r Replica) bool { return r.Joined == joined })
+		group, from := firstGroup(replicas)
+		rank := slices.IndexFunc(group, func(r Replica) bool { return r.Joined == joined })
 		if rank >= 0 {
-			return Share{(end - from - rank + group - 1) / group, from, replicas[group-1].Knows, rank}
+			partitions := group[0].Knows - from
+			return Share{
+				Size:   (partitions - rank + len(group) - 1) / len(group), // rounded up
+				From:   from,
+				Common: group[len(group)-1].Knows,
+				Rank:   rank,
+			}
 		}
-		replicas = replicas[group:]
+		replicas = replicas[len(group):]
 	}
 	return Share{}
+}
+
+// firstGroup returns the replicas that divide the highest partitions among themselves, and the
+// lowest of those partitions. replicas must be non-empty, and sorted by descending partition count.
+//
+// The load of the first n replicas is the number of partitions that only they know of, divided by
+// n. The group is the first n replicas for the smallest n that maximizes the load. Its members are
+// at least as busy as the average replica, so they leave the lower partitions to the rest.
+func firstGroup(replicas []Replica) (group []Replica, from int) {
+	end := replicas[0].Knows
+	var maxLoad float64
+	for n := 1; n <= len(replicas); n++ {
+		// Only the first n replicas know of the partitions in [start, end).
+		start := 0
+		if n < len(replicas) {
+			start = replicas[n].Knows
+		}
+
+		load := float64(end-start) / float64(n)
+		if n == 1 || load > maxLoad {
+			maxLoad = load
+			group = replicas[:n]
+			from = start
+		}
+	}
+	return group, from
 }
