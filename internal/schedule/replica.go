@@ -1,7 +1,6 @@
 package schedule
 
 import (
-	"cmp"
 	"slices"
 	"time"
 
@@ -45,11 +44,15 @@ type Replica struct {
 // after a given time.
 func New(schedule func(time.Time) time.Time, now time.Time) Replica {
 	r := Replica{schedule: schedule, started: now, reviewAt: now}
+
+	// A schedule with jitter returns different ticks for the same argument.
 	ticks := make([]time.Time, jitterSamples)
 	for i := range ticks {
 		ticks[i] = r.next(now)
 	}
-	r.spread = slices.MaxFunc(ticks, time.Time.Compare).Sub(slices.MinFunc(ticks, time.Time.Compare))
+	latest := slices.MaxFunc(ticks, time.Time.Compare)
+	earliest := slices.MinFunc(ticks, time.Time.Compare)
+	r.spread = latest.Sub(earliest)
 	return r
 }
 
@@ -63,45 +66,71 @@ func (r Replica) next(t time.Time) time.Time {
 
 // At adjusts the replica to a wall clock that may have been set back.
 func (r Replica) At(now time.Time) Replica {
-	for _, t := range []*time.Time{&r.started, &r.seen} {
-		if now.Before(*t) {
-			*t = now
-		}
+	// What has already happened can't be in the future.
+	if now.Before(r.started) {
+		r.started = now
 	}
-	if end := now.Add(r.backoff); end.Before(r.retryAt) {
-		r.retryAt = end
+	if now.Before(r.seen) {
+		r.seen = now
 	}
-	if end := now.Add(reviewInterval); end.Before(r.reviewAt) {
+
+	// Setting the clock back must not lengthen a backoff.
+	if latest := now.Add(r.backoff); latest.Before(r.retryAt) {
+		r.retryAt = latest
+	}
+
+	// Review right away, instead of when the clock has caught up with the planned review.
+	if latest := now.Add(reviewInterval); latest.Before(r.reviewAt) {
 		r.reviewAt = now
 	}
 	return r
 }
 
 // Observe returns the replica's state after reading the record. revision is the tick key's
-// revision, and complete reports whether the user has permission for all of the record's keys.
-func (r Replica) Observe(now time.Time, record keys.Record, revision int64, complete bool) Replica {
-	permitted := complete
-	advanced := !record.Tick.Equal(r.record.Tick)
+// revision, and permitted reports whether the user has permission for all of the record's keys.
+func (r Replica) Observe(now time.Time, record keys.Record, revision int64, permitted bool) Replica {
+	// Compare values, because a restored cluster may repeat a revision.
+	tickChanged := !record.Tick.Equal(r.record.Tick)
+	keyExists := revision != 0
+
+	complete := permitted
+	nextUnrecorded := false
 	switch {
-	case advanced && revision == 0: // an operator deleted the key, so rely on memory
-		record, advanced, complete = r.record, false, false
-	case advanced: // compare values, because a restored cluster may repeat a revision
-		r.seen, r.backoff, r.retryAt = now, 0, time.Time{}
-	case revision != r.revision && revision != 0:
+	case tickChanged && !keyExists:
+		// An operator deleted the key, so rely on memory.
+		record = r.record
+		complete = false
+
+	case tickChanged:
+		// A tick was completed, so the job is not failing.
+		r.seen = now
+		r.backoff = 0
+		r.retryAt = time.Time{}
+
+		// Older clients record no next tick. Once keeps the recorded one, although its run moves
+		// the ticks of a schedule that counts from the last run.
+		nextUnrecorded = record.Next.IsZero() || record.Next.Equal(r.record.Next)
+
+	case keyExists && revision != r.revision:
+		// A replica announces a failed run by rewriting the key with the same tick.
 		r = r.backOff(now, record)
 	}
-	// Older clients record no next tick. Once keeps the recorded one, although its run moves the
-	// ticks of a schedule that counts from the last run.
-	unrecorded := advanced && (record.Next.IsZero() || record.Next.Equal(r.record.Next))
-	r.record, r.revision, r.complete, r.failedTick = record, revision, complete, time.Time{}
+
+	r.record = record
+	r.revision = revision
+	r.complete = complete
+	r.failedTick = time.Time{}
 
 	// Replicas that disagree overwrite each other's next tick, but only once per review.
-	reviewing, disagrees := r.reviewIsDue(now), complete && r.expectsOtherTick()
-	r.outdated = disagrees && (reviewing || r.outdated || unrecorded)
+	reviewing := r.reviewIsDue(now)
+	disagrees := complete && r.expectsOtherTick()
+	mayOverwrite := reviewing || r.outdated || nextUnrecorded
+	r.outdated = disagrees && mayOverwrite
+
 	switch {
 	case !permitted:
-		r.reviewAt = time.Time{}
-	case reviewing || !disagrees:
+		r.reviewAt = time.Time{} // the user can't read the next tick, so there is nothing to review
+	case reviewing || !disagrees: // a read that finds no difference is as good as a review
 		r.reviewAt = now.Add(reviewInterval)
 	}
 	return r
@@ -115,24 +144,38 @@ func (r Replica) reviewIsDue(now time.Time) bool {
 // review, it returns the replica's state without that review, and true. An etcd outage between two
 // ticks then doesn't affect the job.
 func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
-	later := r
-	later.reviewAt, later.outdated = now.Add(reviewInterval), false
-	if now.Sub(r.started) < reviewInterval || later.Decide(now).Action != Wait {
-		return r, false
+	if now.Sub(r.started) < reviewInterval {
+		return r, false // too early for a periodic review; the one at the start is never skipped
 	}
-	return later, true
+
+	postponed := r
+	postponed.reviewAt = now.Add(reviewInterval)
+	postponed.outdated = false
+	if postponed.Decide(now).Action != Wait {
+		return r, false // there is something to do even without the review
+	}
+	return postponed, true
 }
 
-// backOff doubles the backoff after a run has failed on any replica. The backoff is cut short by
-// the tick that follows the failed one.
+// backOff doubles the backoff after a run has failed on any replica. record has just been read, and
+// r.record is still the previous one.
 func (r Replica) backOff(now time.Time, record keys.Record) Replica {
-	failed := r.failedTick
-	if failed.IsZero() && record.Attempt.Outcome == keys.Failed && !record.Attempt.Ended.Equal(r.record.Attempt.Ended) {
-		failed = record.Attempt.Tick
+	// If the run was another replica's, only the record can tell which tick it was for.
+	failedTick := r.failedTick
+	isNewAttempt := !record.Attempt.Ended.Equal(r.record.Attempt.Ended)
+	if failedTick.IsZero() && isNewAttempt && record.Attempt.Outcome == keys.Failed {
+		failedTick = record.Attempt.Tick
 	}
-	r.backoff = min(max(2*r.backoff, minBackoff), maxBackoff)
+	if failedTick == (time.Time{}) {
+		failedTick = now // not every client records its attempts
+	}
+
+	doubled := max(2*r.backoff, minBackoff)
+	r.backoff = min(doubled, maxBackoff)
 	r.retryAt = now.Add(r.backoff)
-	if next := r.next(cmp.Or(failed, now)); !next.IsZero() && next.Before(r.retryAt) {
+
+	// The backoff is cut short by the tick that follows the failed one.
+	if next := r.next(failedTick); !next.IsZero() && next.Before(r.retryAt) {
 		r.retryAt = next
 	}
 	return r
@@ -143,9 +186,13 @@ func (r Replica) Failing() bool { return r.backoff > 0 }
 
 // expectsOtherTick reports whether the recorded next tick differs from this replica's.
 func (r Replica) expectsOtherTick() bool {
-	if _, ahead := r.recordIsAhead(); ahead || r.record.Tick.IsZero() {
-		return false
+	if _, ahead := r.recordIsAhead(); ahead {
+		return false // this replica's clock may be the wrong one, so leave the record alone
 	}
+	if r.record.Tick.IsZero() {
+		return false // the schedule hasn't started
+	}
+
 	_, first := r.firstTick()
 	return !first.Equal(r.record.Next)
 }
@@ -154,21 +201,28 @@ func (r Replica) expectsOtherTick() bool {
 func (r Replica) Recorded(u keys.Update) Replica {
 	// Skip an update that changes the tick: it starts the schedule, and the next read picks it up.
 	if u.Tick.Equal(r.record.Tick) {
-		r.record, r.outdated = u.Record, false
+		r.record = u.Record
+		r.outdated = false
 	}
 	return r
 }
 
 // Finish returns the replica's state after acting on a [Run] decision, and the update that records
 // the outcome. value is the value of the job's lock.
-func (r Replica) Finish(d Decision, outcome keys.Outcome, began, ended time.Time, value string) (Replica, keys.Update) {
+func (r Replica) Finish(
+	d Decision, outcome keys.Outcome, began, ended time.Time, value string,
+) (Replica, keys.Update) {
 	if outcome == keys.Succeeded {
-		return r, r.record.Succeed(keys.Success{Tick: d.Tick, Began: began, Ended: ended, Value: value}, d.Next)
+		run := keys.Success{Tick: d.Tick, Began: began, Ended: ended, Value: value}
+		return r, r.record.Succeed(run, d.Next)
 	}
+
 	failure := r.record.Fail(keys.Attempt{Tick: d.Tick, Ended: ended, Outcome: outcome})
 	if outcome == keys.Panicked { // a retry would crash every replica in turn
 		return r, failure.Skip(d.Next)
 	}
+
+	// Like the other replicas, this one starts its backoff when it reads the update.
 	r.failedTick = d.Tick
 	return r, failure.BackOff()
 }

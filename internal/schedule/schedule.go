@@ -39,25 +39,34 @@ type Decision struct {
 
 // Decide returns what the replica should do at the wall-clock time now.
 func (r Replica) Decide(now time.Time) Decision {
-	switch {
-	case r.reviewIsDue(now):
+	if r.reviewIsDue(now) {
 		return Decision{Action: Read}
-	case r.record.Tick.IsZero():
+	}
+	if r.record.Tick.IsZero() { // the job is new, so its ticks count from now
 		return Decision{Action: Record, Update: r.record.Start(now, r.next)}
 	}
+
 	from, first := r.firstTick()
-	switch {
-	case first.IsZero():
+	if first.IsZero() {
 		return Decision{Action: Stop, Tick: from}
-	case first.After(now) && r.outdated:
-		return Decision{Action: Record, Update: r.record.Expect(from, first)}
-	case first.After(now):
+	}
+	if first.After(now) {
+		if r.outdated { // the recorded next tick is missing, or comes from another schedule
+			return Decision{Action: Record, Update: r.record.Expect(from, first)}
+		}
 		return Decision{Action: Wait, Until: first}
-	case r.complete && r.record.Next.After(now) && !r.record.Tick.After(from):
-		// The record must show that a tick is due before the run starts. If the run is interrupted,
-		// the next replica would otherwise see a schedule change, and skip the tick.
+	}
+
+	// The record must show that a tick is due before the run starts. If the run is interrupted, the
+	// next replica would otherwise see a schedule change, and skip the tick. A record that was
+	// written with a faster clock is left alone; see recordIsAhead.
+	showsNothingDue := r.complete && r.record.Next.After(now)
+	fromFasterClock := r.record.Tick.After(from)
+	if showsNothingDue && !fromFasterClock {
 		return Decision{Action: Record, Update: r.record.Expect(from, first)}
-	case now.Before(r.retryAt):
+	}
+
+	if now.Before(r.retryAt) {
 		return Decision{Action: BackOff, Until: r.retryAt}
 	}
 	tick, next := r.latestTick(first, now)
@@ -75,7 +84,10 @@ func (r Replica) firstTick() (from, first time.Time) {
 	if from.After(r.started) { // a replica that started later can't skip this one's ticks
 		from = r.record.Tick
 	}
-	first, recorded := r.next(from), r.record.Next
+	first = r.next(from)
+
+	// The record stores ticks in UTC, but a job gets them in the local time zone.
+	recorded := r.record.Next
 	switch {
 	case recorded.IsZero(), recorded.Equal(first):
 		// Either the schedule is unchanged, or no next tick is recorded and we can't tell. Assume
@@ -116,16 +128,24 @@ func (r Replica) recordIsAhead() (limit time.Time, ahead bool) {
 // different jitter, in which case the recorded one counts.
 func (r Replica) isJitter(recorded, own time.Time) bool {
 	following := r.next(own)
-	switch {
-	case r.spread == 0:
-		// The schedule may add an offset that each process draws when it starts. Treating that as a
-		// schedule change would lose the run whenever a replica starts between the two ticks.
-		return !own.After(r.started) && recorded.Sub(own) < following.Sub(own)/2
-	case own.After(r.started) && recorded.Sub(own)/2 > r.spread:
+	delay := recorded.Sub(own)
+	dueAtStart := !own.After(r.started)
+
+	if r.spread == 0 {
+		// The schedule adds no jitter per call, but it may add an offset that each process draws
+		// when it starts. Treating that as a schedule change would lose the run whenever a replica
+		// starts between the two ticks. Such an offset may be up to half the interval.
+		interval := following.Sub(own)
+		return dueAtStart && delay < interval/2
+	}
+
+	if !dueAtStart && delay/2 > r.spread {
 		// Waiting for the recorded tick would lose this one. The real jitter may exceed the sample,
 		// hence the factor of two.
 		return false
 	}
+
+	// A delay that reaches the following tick doesn't count as jitter.
 	return recorded.Before(following)
 }
 
@@ -133,8 +153,8 @@ func (r Replica) isJitter(recorded, own time.Time) bool {
 // has already passed. A single run catches up on all the ticks in between.
 func (r Replica) latestTick(tick, now time.Time) (latest, next time.Time) {
 	// After a long downtime, skip to the last day's ticks if there are any.
-	if day := now.AddDate(0, 0, -1); tick.Before(day) {
-		if next := r.next(day); !next.IsZero() && !next.After(now) {
+	if dayAgo := now.AddDate(0, 0, -1); tick.Before(dayAgo) {
+		if next := r.next(dayAgo); !next.IsZero() && !next.After(now) {
 			tick = next
 		}
 	}

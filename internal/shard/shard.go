@@ -34,6 +34,14 @@ const (
 	// take seconds on a busy machine.
 	takeoverDelay = time.Second
 
+	// takeoverAttempts is how many replicas try each free partition in a takeover, in case one of
+	// them is dead.
+	takeoverAttempts = 2
+
+	// takeoverTTLs is how many lease TTLs a replica keeps the partitions that it has taken over,
+	// unless membership changes first. By then, dead replicas' leases have expired.
+	takeoverTTLs = 2
+
 	// RecheckInterval is how long the caller waits after a [Decision] with Recheck set.
 	RecheckInterval = takeoverDelay
 )
@@ -81,43 +89,54 @@ func New(now time.Time, joined int64, partitions int, ttl time.Duration) Balance
 // function, and does not modify v.
 func (b Balancer) Decide(now time.Time, v View) (Balancer, Decision) {
 	share := keys.ShareOf(v.Replicas, b.joined)
-	if share == (keys.Share{}) { // the membership key is lost, so the caller is about to stop all workers
+	if share == (keys.Share{}) {
+		// The membership key is lost, so the caller is about to stop all workers.
 		return b, Decision{}
 	}
+
 	b.trackMembership(now, v.Replicas)
 	settled := b.settled(now)
 	own, outOfRange := splitWorkers(v.Workers, share)
 	free := b.freePartitions(v, share)
+	if !settled && !b.mayStartEarly(now, v) {
+		return b, Decision{Recheck: true} // the group is new, and more replicas may be starting
+	}
+
+	missing := share.Size - len(own) // negative if this replica has more than its share
+	takers := ableToTake(v.Replicas, free)
+	takers = max(takers, share.Rank+1) // this replica and those ranked before it always count
+
+	b.trackFree(now, len(free), v.Acquiring)
+	if b.takeoverDue(now) {
+		// The replica that should take the free partitions may be dead. Take at least one of them,
+		// even beyond this replica's share, and keep them until its lease has expired.
+		portion := 1 + takeoverAttempts*len(free)/takers
+		missing = max(missing, portion)
+		b.settlesAt = now.Add(takeoverTTLs * b.ttl)
+	}
 
 	var d Decision
-	if settled {
-		d.Stop = outOfRange
+	d.Start = pickToStart(free, missing, share.Rank, takers)
+	if settled { // while replicas come and go, partitions would move repeatedly
+		surplus := pickToStop(own, -missing, share, v.Tokens)
+		d.Stop = append(outOfRange, surplus...)
 	}
-	if settled || b.mayStartEarly(now, v) {
-		missing := share.Size - len(own)
-		able := max(ableToTake(v.Replicas, free), share.Rank+1) // this replica and those ranked before it always count
-		b.trackFree(now, len(free), v.Acquiring)
-		if b.takeoverDue(now) {
-			missing = max(missing, 1+2*len(free)/able) // two replicas try each partition, in case one is dead
-			b.settlesAt = now.Add(2 * b.ttl)           // by then, dead replicas' leases have expired
-		}
-		d.Start = pickToStart(free, missing, share.Rank, able)
-		if settled {
-			d.Stop = append(d.Stop, pickToStop(own, -missing, share, v.Tokens)...)
-		}
-	}
+
+	// No event announces that a takeover is due, or that membership has settled.
 	d.Recheck = len(free) > 0 || !b.settled(now)
 	return b, d
 }
 
 // trackMembership restarts settleDelay if a replica has joined or left.
 func (b *Balancer) trackMembership(now time.Time, replicas []keys.Replica) {
-	var sum int64
+	var checksum int64
 	for _, r := range replicas {
-		sum += r.Joined
+		checksum += r.Joined
 	}
-	if sum != b.membership {
-		b.membership, b.settlesAt = sum, now.Add(settleDelay)
+
+	if checksum != b.membership {
+		b.membership = checksum
+		b.settlesAt = now.Add(settleDelay)
 	}
 }
 
@@ -175,7 +194,8 @@ func ableToTake(replicas []keys.Replica, free []int) (n int) {
 // is still acquiring partitions, because the others may be just as slow.
 func (b *Balancer) trackFree(now time.Time, free int, acquiring bool) {
 	if free != b.free || acquiring {
-		b.free, b.freeSince = free, now
+		b.free = free
+		b.freeSince = now
 	}
 }
 
@@ -185,14 +205,17 @@ func (b *Balancer) takeoverDue(now time.Time) bool {
 	return b.free > 0 && now.Sub(b.freeSince) >= takeoverDelay
 }
 
-// pickToStart returns up to n of the free partitions. To avoid collisions, each of the able
-// replicas starts at a different offset, determined by its rank, and wraps around at the end.
-func pickToStart(free []int, n, rank, able int) []int {
+// pickToStart returns up to n of the free partitions. takers is the number of replicas that may try
+// them. To avoid collisions, each one starts at a different offset, determined by its rank, and
+// wraps around at the end.
+func pickToStart(free []int, n, rank, takers int) []int {
 	if n <= 0 {
 		return nil
 	}
-	first := len(free) * rank / able
-	return slices.Concat(free[first:], free[:first])[:min(n, len(free))]
+
+	offset := len(free) * rank / takers
+	rotated := slices.Concat(free[offset:], free[:offset])
+	return rotated[:min(n, len(free))]
 }
 
 // pickToStop returns up to n of a replica's own partitions, newest first. A replica that restarts
@@ -202,11 +225,21 @@ func pickToStop(own []int, n int, share keys.Share, tokens map[int]int64) (stop 
 	if n <= 0 {
 		return nil
 	}
-	// A worker without a lock, such as one that is backing off after a failure, counts as newest.
-	token := func(partition int) int64 { return cmp.Or(tokens[partition], math.MaxInt64) }
-	slices.SortFunc(own, func(a, b int) int { return cmp.Compare(token(b), token(a)) })
+
+	// Fencing tokens grow with every acquisition. A worker without a lock, such as one that is
+	// backing off after a failure, counts as newest.
+	acquiredAt := func(partition int) int64 {
+		if token := tokens[partition]; token != 0 {
+			return token
+		}
+		return math.MaxInt64
+	}
+	slices.SortFunc(own, func(a, b int) int { return cmp.Compare(acquiredAt(b), acquiredAt(a)) })
+
 	for _, partition := range own {
-		if len(stop) < n && partition < share.Common { // replicas with smaller shares may not know the higher partitions
+		// Replicas with smaller shares may not know the higher partitions.
+		othersCanTake := partition < share.Common
+		if len(stop) < n && othersCanTake {
 			stop = append(stop, partition)
 		}
 	}
