@@ -24,31 +24,42 @@ type Locks interface {
 // transactions.
 const maxBatch = 256
 
+// minBatch is the number of locks that [Acquire] tries concurrently after it has met contention.
+const minBatch = 2
+
 // Acquire acquires n locks. If Wait fails, Acquire returns its error, and the caller still holds
 // locks 0 through held-1 but no others.
 //
-// Acquire waits for one lock and then tries a batch of the following locks concurrently. If one of
-// them is contended, it releases the locks after that one and waits for it. The batch size then
-// restarts at 2 and doubles each round, so that little work is wasted under heavy contention.
+// In each round, Acquire waits for one lock and then tries a batch of the following locks
+// concurrently.
 func Acquire(n int, locks Locks) (held int, err error) {
-	for batch := maxBatch; held < n; batch = min(2*batch, maxBatch) {
+	batch := maxBatch
+	for held < n {
 		if err := locks.Wait(held); err != nil {
 			return held, err
 		}
 		held++
+
 		acquired := make([]bool, min(batch, n-held))
 		syncutil.For(len(acquired), maxBatch, func(i int) { acquired[i] = locks.Try(held + i) })
 		contended := slices.Index(acquired, false)
-		if contended < 0 {
+		if contended < 0 { // the whole batch was free
 			held += len(acquired)
+			batch = min(2*batch, maxBatch)
 			continue
 		}
+
+		// The next round waits for the contended lock, so no later lock may stay held.
 		syncutil.For(len(acquired), maxBatch, func(i int) {
 			if i > contended && acquired[i] {
 				locks.Release(held + i)
 			}
 		})
-		held, batch = held+contended, 1
+		held += contended
+
+		// Restart with a small batch that doubles each round, so that little work is wasted under
+		// heavy contention.
+		batch = minBatch
 	}
 	return held, nil
 }

@@ -51,15 +51,18 @@ func NewFeed[T any](ctx context.Context, f func(v T, missed int)) *Feed[T] {
 func (f *Feed[T]) Add(v T) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if len(f.pending) >= maxPending {
 		f.missed++
 		f.total++
 		return
 	}
-	f.pending = append(f.pending, feedItem[T]{v, f.missed})
+
+	// Each value tells the callback how many were dropped just before it.
+	f.pending = append(f.pending, feedItem[T]{value: v, missed: f.missed})
 	f.missed = 0
 	if !f.delivering {
-		f.delivering = f.tasks.Go(f.deliver)
+		f.delivering = f.tasks.Go(f.deliver) // false once the group is closed
 	}
 }
 
@@ -70,22 +73,31 @@ func (f *Feed[T]) Missed() int64 {
 	return f.total
 }
 
+// deliver passes the buffered values to the callback until there are none left.
 func (f *Feed[T]) deliver() {
-	for v, ok := f.next(); ok; v, ok = f.next() {
-		f.callback(v.value, v.missed)
+	for {
+		item, ok := f.next()
+		if !ok {
+			return
+		}
+		f.callback(item.value, item.missed)
 	}
 }
 
-// next removes and returns the first buffered value. If there is none, it returns false, and pass
-// must return.
-func (f *Feed[T]) next() (v feedItem[T], ok bool) {
+// next removes and returns the first buffered value. If there is none, it returns false, and
+// deliver must return.
+func (f *Feed[T]) next() (item feedItem[T], ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if len(f.pending) == 0 {
-		f.pending, f.delivering = nil, false
-		return v, false
+		f.pending = nil      // so that the buffer can be collected
+		f.delivering = false // the next Add starts a new goroutine
+		return feedItem[T]{}, false
 	}
-	v, f.pending[0] = f.pending[0], v // clear the slot so that the value can be collected
+
+	item = f.pending[0]
+	f.pending[0] = feedItem[T]{} // clear the slot so that the value can be collected
 	f.pending = f.pending[1:]
-	return v, true
+	return item, true
 }

@@ -18,22 +18,37 @@ func Read(path string, maxMiB int64) (text string, mode fs.FileMode, err error) 
 		return "", 0, err
 	}
 	defer file.Close()
+
 	info, err := file.Stat()
 	if err != nil {
 		return "", 0, err
 	}
-	var b strings.Builder
-	switch n, err := io.Copy(&b, io.LimitReader(file, maxMiB<<20+1)); {
-	case err != nil:
+
+	// A pipe has no size to check in advance, so try to read one byte more than is allowed.
+	maxBytes := maxMiB << 20
+	var contents strings.Builder
+	n, err := io.Copy(&contents, io.LimitReader(file, maxBytes+1))
+	if err != nil {
 		return "", 0, err
-	case n > maxMiB<<20:
+	}
+	if n > maxBytes {
 		return "", 0, fmt.Errorf("%s exceeds the size limit of %d MiB", path, maxMiB)
 	}
-	return b.String(), info.Mode(), nil
+	return contents.String(), info.Mode(), nil
 }
 
 // IsUTF16 reports whether text that should start with an ASCII character is encoded as UTF-16, with
 // or without a byte order mark.
 func IsUTF16(text string) bool {
-	return strings.HasPrefix(text, "\xff\xfe") || strings.HasPrefix(text, "\xfe\xff") || strings.Contains(text[:min(2, len(text))], "\x00")
+	const (
+		littleEndianBOM = "\xff\xfe"
+		bigEndianBOM    = "\xfe\xff"
+	)
+	if strings.HasPrefix(text, littleEndianBOM) || strings.HasPrefix(text, bigEndianBOM) {
+		return true
+	}
+
+	// In UTF-16, an ASCII character takes two bytes, one of which is zero.
+	firstChar := text[:min(2, len(text))]
+	return strings.Contains(firstChar, "\x00")
 }
