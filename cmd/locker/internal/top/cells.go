@@ -14,7 +14,7 @@ type lifetimes = map[int64]state.Lifetime
 
 // line returns the cells of a row. expanded reports whether its slots are listed beneath it.
 func (r *row) line(leases lifetimes, expanded bool, now time.Time) (l line) {
-	renewed, unresponsive := renewal(r.members(), leases)
+	renewed, unresponsive := renewal(r.leaseOwners(), leases)
 	l[nameColumn].text = show.Word(r.name)
 	l[holderColumn] = r.holderCell(unresponsive, expanded)
 	l[renewedColumn].head = renewed

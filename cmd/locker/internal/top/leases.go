@@ -18,30 +18,30 @@ const (
 	// successive rounds take turns.
 	maxLeases = 200
 
-	// maxOthers is how many leases that are off the screen one round checks for an unresponsive
+	// maxOffScreen is how many leases that are off the screen one round checks for an unresponsive
 	// holder. It is about a screenful, so that top stays cheap on a large cluster.
-	maxOthers = 24
+	maxOffScreen = 24
 )
 
 // A leaseTable passes lease IDs from the screen to [monitor.pollLeases], and lifetimes back. It is
 // safe for concurrent use.
 type leaseTable struct {
 	mu        sync.Mutex
-	wanted    rota // the leases on the screen
-	all       rota
+	wanted    rotation // the leases on the screen
+	all       rotation
 	lifetimes map[int64]state.Lifetime // replaced, never modified
 	responded time.Time                // when a round last succeeded
 	err       error                    // the last round's error
 }
 
-// A rota hands out lease IDs in turns.
-type rota struct {
+// A rotation hands out lease IDs in turns.
+type rotation struct {
 	ids  []int64 // sorted; replaced, never modified
 	last int64   // the ID with which the previous turn ended
 }
 
 // next returns up to n IDs, skipping those in the sorted list skip.
-func (r *rota) next(n int, skip []int64) (ids []int64) {
+func (r *rotation) next(n int, skip []int64) (ids []int64) {
 	start, _ := slices.BinarySearch(r.ids, r.last+1)
 	for i := 0; i < len(r.ids) && len(ids) < n; i++ {
 		r.last = r.ids[(start+i)%len(r.ids)]
@@ -65,7 +65,7 @@ func (t *leaseTable) nextBatch() []int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	batch := t.wanted.next(maxLeases, nil)
-	return append(batch, t.all.next(min(maxOthers, maxLeases-len(batch)), t.wanted.ids)...)
+	return append(batch, t.all.next(min(maxOffScreen, maxLeases-len(batch)), t.wanted.ids)...)
 }
 
 // store records the outcome of a round.

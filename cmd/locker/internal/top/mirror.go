@@ -16,13 +16,13 @@ import (
 // on arrival, so no queue holds on to other applications' values. It is safe for concurrent use,
 // but only one read may be in progress at a time.
 type mirror struct {
-	mu       sync.Mutex
-	keys     state.Keyspace
-	timeline timeline
-	progress progress
-	floor    int64                 // the last scan reflects every change up to this revision
-	journal  map[string]etcd.Event // each key's last event during a read; nil between reads
-	touched  bool                  // an event may have changed the set of blockers
+	mu              sync.Mutex
+	keys            state.Keyspace
+	timeline        timeline
+	progress        progress
+	floor           int64                 // the last scan reflects every change up to this revision
+	journal         map[string]etcd.Event // each key's last event during a read; nil between reads
+	recheckBlockers bool                  // an event may have changed the set of blockers
 }
 
 // progress describes how current a mirror is.
@@ -38,12 +38,12 @@ func (p progress) needsScan() bool { return p.covered < p.gaps }
 func newMirror(s state.Selection) *mirror {
 	return &mirror{
 		keys:     state.Keyspace{Selection: s, KVs: map[string]*mvccpb.KeyValue{}},
-		timeline: timeline{of: map[string]history{}},
+		timeline: timeline{histories: map[string]history{}},
 	}
 }
 
-// gap records that the watch may have missed events. reopened reports that it is on a new stream.
-func (m *mirror) gap(reopened bool) {
+// recordGap records that the watch may have missed events. reopened reports that it is on a new stream.
+func (m *mirror) recordGap(reopened bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.progress.gaps++
@@ -66,7 +66,7 @@ func (m *mirror) apply(e etcd.Event, now time.Time) {
 		// progress returns. If the key blocks a lock, it is then read again.
 		e = etcd.Event{KV: &mvccpb.KeyValue{Key: e.KV.Key, ModRevision: e.KV.ModRevision}, Deleted: true}
 	}
-	m.touched = true
+	m.recheckBlockers = true
 	if m.journal != nil {
 		m.journal[key] = e
 	}
@@ -98,12 +98,12 @@ func (m *mirror) beginRead() (gaps int) {
 func (m *mirror) abortRead() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.journal, m.touched = nil, true
+	m.journal, m.recheckBlockers = nil, true
 }
 
-// scanned replaces all keys with the result of a scan that began at the revision floor. A scan is
+// finishScan replaces all keys with the result of a scan that began at the revision floor. A scan is
 // not a snapshot, so later events are replayed unless the scan found a newer version of their key.
-func (m *mirror) scanned(k state.Keyspace, floor int64, gaps int, now time.Time) {
+func (m *mirror) finishScan(k state.Keyspace, floor int64, gaps int, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, e := range m.journal {
@@ -112,7 +112,7 @@ func (m *mirror) scanned(k state.Keyspace, floor int64, gaps int, now time.Time)
 		}
 	}
 	m.timeline.replace(m.keys.KVs, k.KVs, now)
-	m.keys, m.floor, m.journal, m.touched = k, floor, nil, true
+	m.keys, m.floor, m.journal, m.recheckBlockers = k, floor, nil, true
 	m.progress.covered = gaps
 	m.progress.changes++
 }
@@ -122,10 +122,10 @@ func (m *mirror) scanned(k state.Keyspace, floor int64, gaps int, now time.Time)
 func (m *mirror) blockers() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if !m.touched {
+	if !m.recheckBlockers {
 		return nil
 	}
-	m.touched = false
+	m.recheckBlockers = false
 	awaited := map[string]bool{}
 	for key := range m.keys.KVs {
 		if name, queued := keys.LockOf(key); queued {
@@ -135,14 +135,14 @@ func (m *mirror) blockers() []string {
 	for key, kv := range m.keys.KVs {
 		if kv.Lease == 0 && !awaited[key] && m.keys.Need(key) != etcd.Always {
 			delete(m.keys.KVs, key)
-			delete(m.timeline.of, key)
+			delete(m.timeline.histories, key)
 		}
 	}
 	return m.keys.Blockers()
 }
 
-// blockersRead stores the keys without a lease among kvs. The watch reports the others.
-func (m *mirror) blockersRead(kvs []*mvccpb.KeyValue) {
+// finishBlockerRead stores the keys without a lease among kvs. The watch reports the others.
+func (m *mirror) finishBlockerRead(kvs []*mvccpb.KeyValue) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for _, kv := range kvs {
@@ -173,5 +173,5 @@ func (m *mirror) snapshot() snapshot {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k := state.Keyspace{Selection: m.keys.Selection, KVs: maps.Clone(m.keys.KVs)}
-	return snapshot{k, maps.Clone(m.timeline.of), m.progress}
+	return snapshot{k, maps.Clone(m.timeline.histories), m.progress}
 }

@@ -33,8 +33,8 @@ func keyspace(kvs ...*mvccpb.KeyValue) state.Keyspace {
 // mirrorOf returns a mirror whose first scan found kvs at revision 100.
 func mirrorOf(kvs ...*mvccpb.KeyValue) *mirror {
 	m := newMirror(state.Selection{})
-	m.gap(true)
-	m.scanned(keyspace(kvs...), 100, m.beginRead(), epoch)
+	m.recordGap(true)
+	m.finishScan(keyspace(kvs...), 100, m.beginRead(), epoch)
 	return m
 }
 
@@ -42,13 +42,13 @@ func keysOf(m *mirror) []string { return slices.Sorted(maps.Keys(m.snapshot().KV
 
 func TestMirror_EventsAroundScan(t *testing.T) {
 	m := mirrorOf()
-	m.gap(false)
+	m.recordGap(false)
 	gaps := m.beginRead()
 	m.apply(put("deleted before the scan", "", 150, 1), epoch)
 	m.apply(del("acquired again", 201), epoch)
 	m.apply(del("released", 203), epoch)
 	m.apply(put("acquired", "", 204, 1), epoch)
-	m.scanned(keyspace(kv("acquired again", "", 202, 1), kv("released", "", 10, 1)), 200, gaps, epoch)
+	m.finishScan(keyspace(kv("acquired again", "", 202, 1), kv("released", "", 10, 1)), 200, gaps, epoch)
 	m.apply(put("reported late", "", 199, 1), epoch)
 	require.Equal(t, []string{"acquired", "acquired again"}, keysOf(m))
 	require.False(t, m.status().needsScan())
@@ -59,15 +59,15 @@ func TestMirror_WatchReopensDuringScan(t *testing.T) {
 	m := mirrorOf()
 	gaps := m.beginRead()
 	m.apply(put("deleted while disconnected", "", 201, 1), epoch)
-	m.gap(true)
-	m.scanned(keyspace(), 200, gaps, epoch)
+	m.recordGap(true)
+	m.finishScan(keyspace(), 200, gaps, epoch)
 	require.Empty(t, keysOf(m))
 	require.True(t, m.status().needsScan())
 }
 
 func TestMirror_FailedScan(t *testing.T) {
 	m := mirrorOf(kv("a", "", 1, 1))
-	m.gap(true)
+	m.recordGap(true)
 	m.beginRead()
 	m.apply(put("b", "", 101, 1), epoch)
 	m.abortRead()
@@ -77,10 +77,10 @@ func TestMirror_FailedScan(t *testing.T) {
 
 func TestMirror_RestoredCluster(t *testing.T) {
 	m := mirrorOf(kv("a", "", 90, 1))
-	m.gap(true)
+	m.recordGap(true)
 	gaps := m.beginRead()
 	m.apply(put("b", "", 11, 1), epoch)
-	m.scanned(keyspace(), 10, gaps, epoch)
+	m.finishScan(keyspace(), 10, gaps, epoch)
 	m.apply(put("c", "", 12, 1), epoch)
 	require.Equal(t, []string{"b", "c"}, keysOf(m))
 }
@@ -100,7 +100,7 @@ func TestMirror_BlockerChangesDuringRead(t *testing.T) {
 		require.Empty(t, m.blockers(), "nothing has changed")
 		m.beginRead()
 		m.apply(e, epoch)
-		m.blockersRead([]*mvccpb.KeyValue{kv("a", "older", 1, 0)})
+		m.finishBlockerRead([]*mvccpb.KeyValue{kv("a", "older", 1, 0)})
 		require.Equal(t, []string{"a"}, m.blockers())
 	}
 }

@@ -28,19 +28,19 @@ type monitor struct {
 	updated chan struct{} // signaled after each read, to trigger a redraw
 	failed  chan error    // receives an error after which there is nothing to show
 
-	conn      *connect.Conn
-	selection state.Selection
-	mirror    *mirror
-	leases    leaseTable
-	watching  chan struct{}         // signaled on each gap in the watch, including when it opens
-	firstRows chan struct{}         // signals that the first rows are on the screen
-	stream    atomic.Int64          // Stats.StreamsMoved when the watch last opened
-	readErr   atomic.Pointer[error] // the error from the last read of keys
-	stop      func()                // stops the goroutines and waits for them
+	conn        *connect.Conn
+	selection   state.Selection
+	mirror      *mirror
+	leases      leaseTable
+	watchGap    chan struct{}         // signaled on each gap in the watch, including when it opens
+	firstRows   chan struct{}         // signals that the first rows are on the screen
+	movesAtOpen atomic.Int64          // Stats.StreamsMoved when the watch last opened
+	readErr     atomic.Pointer[error] // the error from the last read of keys
+	stop        func()                // stops the goroutines and waits for them
 
 	// Only frame uses these fields.
 	shown    progress  // the progress of the snapshot behind the rows
-	current  time.Time // when the rows last matched the mirror
+	caughtUp time.Time // when the rows last matched the mirror
 	nextFold time.Time // until then, events don't cause the rows to be rebuilt
 }
 
@@ -48,7 +48,7 @@ type monitor struct {
 func startMonitor(c *connect.Conn, s state.Selection) *monitor {
 	m := &monitor{
 		updated: make(chan struct{}, 1), failed: make(chan error, 1),
-		watching: make(chan struct{}, 1), firstRows: make(chan struct{}, 1),
+		watchGap: make(chan struct{}, 1), firstRows: make(chan struct{}, 1),
 		conn: c, selection: s, mirror: newMirror(s),
 	}
 	m.leases.responded = time.Now()
@@ -88,11 +88,11 @@ func (m *monitor) handle(e etcd.Event) {
 	case e.KV != nil:
 		m.mirror.apply(e, time.Now())
 	default:
-		m.mirror.gap(e.Opened != 0)
+		m.mirror.recordGap(e.Opened != 0)
 		if e.Opened != 0 {
-			m.stream.Store(m.conn.Etcd.Stats().StreamsMoved)
+			m.movesAtOpen.Store(m.conn.Etcd.Stats().StreamsMoved)
 		}
-		syncutil.Notify(m.watching)
+		syncutil.Notify(m.watchGap)
 	}
 }
 
@@ -101,11 +101,11 @@ func (m *monitor) frame(v *view, width, height int) string {
 	now, wasLoaded := time.Now(), m.shown.loaded()
 	switch p := m.mirror.status(); {
 	case p.changes == m.shown.changes || !p.loaded():
-		m.current = now
+		m.caughtUp = now
 	case p.covered != m.shown.covered || !now.Before(m.nextFold):
 		s := m.mirror.snapshot()
 		v.setRows(fold(s))
-		m.shown, m.current = s.progress, now
+		m.shown, m.caughtUp = s.progress, now
 		m.nextFold = time.Now().Add(restAfter(time.Since(now), int64(len(s.KVs))))
 	}
 	m.checkHealth(v, now)
@@ -132,11 +132,11 @@ func (m *monitor) checkHealth(v *view, now time.Time) {
 	switch {
 	case err != nil:
 		v.stale = describe(err)
-	case m.conn.Etcd.Stats().StreamsMoved != m.stream.Load():
+	case m.conn.Etcd.Stats().StreamsMoved != m.movesAtOpen.Load():
 		v.stale = "the watch is disconnected"
 	case m.mirror.status().gaps > m.shown.covered:
 		v.stale = "reloading the keys"
-	case now.Sub(m.current) > maxDelay:
+	case now.Sub(m.caughtUp) > maxDelay:
 		v.stale = "catching up on changes"
 	}
 	if v.stale == "" || v.confirmed.IsZero() {

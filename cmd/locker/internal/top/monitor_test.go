@@ -69,7 +69,7 @@ func TestMonitor_StaleUntilScanned(t *testing.T) {
 		server := lockertest.NewServer(t)
 		r := newRig(t, server, "")
 		require.NotContains(t, r.after(2*time.Second), "STALE")
-		r.mirror.gap(false)
+		r.mirror.recordGap(false)
 		require.Contains(t, r.frame(&r.view, 80, 24), "reloading the keys")
 		require.NotContains(t, r.after(2*time.Second), "STALE")
 		server.Freeze() // the watch doesn't notice this at first
@@ -99,7 +99,7 @@ func TestMonitor_GapDuringScan(t *testing.T) {
 			gaps := m.mirror.beginRead()
 			m.handle(put("a", "web", 201, 1))
 			m.handle(gap)
-			m.mirror.scanned(keyspace(), 200, gaps, epoch)
+			m.mirror.finishScan(keyspace(), 200, gaps, epoch)
 			return keysOf(m.mirror)
 		}
 		require.Empty(t, keysAfter(etcd.Event{Opened: 202}))
@@ -191,7 +191,7 @@ func TestMonitor_UnresponsiveOffScreen(t *testing.T) {
 		hold("dead", 60)
 		r := newRig(t, server, "")
 		require.NotContains(t, r.after(20*time.Second), "dead")
-		require.Len(t, r.leases.nextBatch(), 22+maxOthers)
+		require.Len(t, r.leases.nextBatch(), 22+maxOffScreen)
 		require.Regexp(t, `^[\d:]+\|101 held, 0 waiting\|1 unresponsive\|.*\n.*\ndead\|web\|.*unresponsive`, r.after(24*time.Second))
 		r.view.scroll(toEnd)
 		for range 10 {

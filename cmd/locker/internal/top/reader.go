@@ -35,7 +35,7 @@ func restAfter(elapsed time.Duration, n int64) time.Duration {
 // requests bounds the reads.
 func (m *monitor) readKeys(ctx, requests context.Context) {
 	select {
-	case <-m.watching: // changes between a scan and the opening of the watch would be missed
+	case <-m.watchGap: // changes between a scan and the opening of the watch would be missed
 	case <-ctx.Done():
 	}
 	var nextScan time.Time
@@ -70,7 +70,7 @@ func (m *monitor) readKeys(ctx, requests context.Context) {
 func (m *monitor) pause(ctx context.Context) {
 	select {
 	case <-time.After(readInterval):
-	case <-m.watching:
+	case <-m.watchGap:
 	case <-ctx.Done():
 	}
 }
@@ -89,7 +89,7 @@ func (m *monitor) scan(ctx context.Context) (rest time.Duration, err error) {
 		k, err = state.Read(ctx, m.conn, m.selection)
 	}
 	if err == nil {
-		m.mirror.scanned(k, revision, gaps, time.Now())
+		m.mirror.finishScan(k, revision, gaps, time.Now())
 	} else {
 		m.mirror.abortRead()
 	}
@@ -114,6 +114,6 @@ func (m *monitor) readBlockers(ctx context.Context, names []string) error {
 		m.mirror.abortRead()
 		return err
 	}
-	m.mirror.blockersRead(kvs)
+	m.mirror.finishBlockerRead(kvs)
 	return nil
 }

@@ -79,7 +79,7 @@ func fold(s snapshot) []*row {
 		slices.SortStableFunc(r.waiters, byArrival)
 	}
 	slices.SortStableFunc(rows, func(a, b *row) int {
-		if c := cmp.Or(len(b.waiters)-len(a.waiters), cmp.Compare(a.oldest(), b.oldest())); c != 0 {
+		if c := cmp.Or(len(b.waiters)-len(a.waiters), cmp.Compare(a.oldestToken(), b.oldestToken())); c != 0 {
 			return c
 		}
 		return strings.Compare(a.name, b.name)
@@ -133,9 +133,9 @@ func (s snapshot) selectsSlotsOf(name string) bool {
 	return s.Need(keys.Slots(keys.SlotQueue(name))) != etcd.Skip
 }
 
-// oldest returns the fencing token of the longest-standing holder, or a larger number if there is
+// oldestToken returns the fencing token of the longest-standing holder, or a larger number if there is
 // no holder.
-func (r *row) oldest() int64 {
+func (r *row) oldestToken() int64 {
 	switch {
 	case len(r.holders) > 0:
 		return r.holders[0].revision
@@ -145,8 +145,8 @@ func (r *row) oldest() int64 {
 	return math.MaxInt64
 }
 
-// members returns the clients whose leases keep the row's keys alive.
-func (r *row) members() []client {
+// leaseOwners returns the clients whose leases keep the row's keys alive.
+func (r *row) leaseOwners() []client {
 	if r.kind == blocked {
 		return nil
 	}

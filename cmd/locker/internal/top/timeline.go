@@ -32,7 +32,7 @@ type history struct {
 
 // A timeline holds the history of each key in the mirror.
 type timeline struct {
-	of map[string]history
+	histories map[string]history
 
 	// A handoff deletes a queue entry and puts the lock in one revision. These fields carry the
 	// start of the wait from the deletion to the put.
@@ -47,13 +47,13 @@ func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 	h := history{now, now}
 	if keys.IsRW(key) {
 		entry := keys.Entry(key, kv.Lease)
-		if queued, ok := t.of[entry]; ok {
+		if queued, ok := t.histories[entry]; ok {
 			h.waiting = queued.waiting
 		} else if t.entry == entry && t.revision == kv.ModRevision {
 			h.waiting = t.waiting
 		}
 	}
-	t.of[key] = h
+	t.histories[key] = h
 }
 
 // delete records that old was deleted at a revision, which is 0 if unknown. kvs are the remaining
@@ -61,15 +61,15 @@ func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 func (t *timeline) delete(old *mvccpb.KeyValue, revision int64, kvs map[string]*mvccpb.KeyValue, now moment) {
 	key := string(old.Key)
 	if _, queued := keys.LockOf(key); queued {
-		t.entry, t.revision, t.waiting = key, revision, t.of[key].waiting
+		t.entry, t.revision, t.waiting = key, revision, t.histories[key].waiting
 	} else if name, isRW := keys.RWLockOf(key); isRW {
 		if door := kvs[keys.Door(name)]; door != nil && old.ModRevision < door.ModRevision {
-			h := t.of[keys.Door(name)]
+			h := t.histories[keys.Door(name)]
 			h.holding = now // the last of the earlier readers to leave lets the writer in
-			t.of[keys.Door(name)] = h
+			t.histories[keys.Door(name)] = h
 		}
 	}
-	delete(t.of, key)
+	delete(t.histories, key)
 }
 
 // replace records the differences that a read found.

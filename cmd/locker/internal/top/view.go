@@ -77,7 +77,7 @@ func (v *view) putTroubleFirst() {
 			failures++
 		}
 		switch {
-		case len(ids) > 0 && slices.ContainsFunc(r.members(), func(c client) bool { return v.lifetimes[c.lease].Unresponsive() }):
+		case len(ids) > 0 && slices.ContainsFunc(r.leaseOwners(), func(c client) bool { return v.lifetimes[c.lease].Unresponsive() }):
 			unresponsive = append(unresponsive, r)
 		case isFailing:
 			failing = append(failing, r)
@@ -127,7 +127,7 @@ func (v *view) visibleLeases() []int64 {
 // leasesOf returns the sorted leases of rows, including those of folded members.
 func leasesOf(rows []*row) (ids []int64) {
 	for _, r := range rows {
-		for _, c := range r.members() {
+		for _, c := range r.leaseOwners() {
 			ids = append(ids, c.lease)
 		}
 	}
