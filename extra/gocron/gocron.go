@@ -37,7 +37,7 @@ var ErrElsewhere = errors.New("lockergocron: another replica runs the job")
 // If two schedulers use the same client at the same time, they must either share one Locker or use
 // different names.
 func NewLeader(client locker.Client, name, value string) gocron.Locker {
-	return &leader{client: client, name: name, value: value, asking: make(chan struct{}, 1), reasons: map[any]bool{}}
+	return &leader{client: client, name: name, value: value, mutex: make(chan struct{}, 1), reasons: map[any]bool{}}
 }
 
 // NewElector returns an Elector for [gocron.WithDistributedElector]. It works like [NewLeader],
@@ -54,8 +54,8 @@ type leader struct {
 	client      locker.Client
 	name, value string
 
-	asking  chan struct{} // a cancelable mutex that guards the fields below
-	leads   locker.Report // the most recent acquisition of the lock
+	mutex   chan struct{} // a cancelable mutex that guards the fields below
+	report  locker.Report // the most recent acquisition of the lock
 	reasons map[any]bool  // reasons to keep leading: active runs, and jobs (by ctx.Done())
 }
 
@@ -64,40 +64,40 @@ type leader struct {
 // the job is removed or the scheduler stops.
 func (l *leader) Lock(ctx context.Context, _ string) (gocron.Lock, error) {
 	select {
-	case l.asking <- struct{}{}:
+	case l.mutex <- struct{}{}:
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
-	defer func() { <-l.asking }()
-	if !l.leads.Held() {
+	defer func() { <-l.mutex }()
+	if !l.report.Held() {
 		var err error
-		if l.leads, err = lock(l.client, l.name, l.value); err != nil {
+		if l.report, err = tryLock(l.client, l.name, l.value); err != nil {
 			return nil, err
 		}
 	}
 	if job := ctx.Done(); !l.reasons[job] {
 		l.reasons[job] = true
-		context.AfterFunc(ctx, func() { l.ended(job) })
+		context.AfterFunc(ctx, func() { l.removeReason(job) })
 	}
 	r := &run{l}
 	l.reasons[r] = true
 	return r, nil
 }
 
-// ended removes one reason to keep leading, and resigns if it was the last.
-func (l *leader) ended(reason any) error {
-	l.asking <- struct{}{}
-	defer func() { <-l.asking }()
+// removeReason removes one reason to keep leading, and resigns if it was the last.
+func (l *leader) removeReason(reason any) error {
+	l.mutex <- struct{}{}
+	defer func() { <-l.mutex }()
 	if delete(l.reasons, reason); len(l.reasons) > 0 {
 		return nil
 	}
-	return l.leads.Unlock() // if etcd is unresponsive, the release continues in the background
+	return l.report.Unlock() // if etcd is unresponsive, the release continues in the background
 }
 
 // A run is one execution of a job. gocron calls Unlock when the run finishes.
-type run struct{ by *leader }
+type run struct{ leader *leader }
 
-func (r *run) Unlock(context.Context) error { return r.by.ended(r) }
+func (r *run) Unlock(context.Context) error { return r.leader.removeReason(r) }
 
 type elector struct{ gocron.Locker }
 
@@ -133,7 +133,7 @@ type jobLocker struct {
 }
 
 func (l jobLocker) Lock(_ context.Context, job string) (gocron.Lock, error) {
-	report, err := lock(l.client, job, l.value)
+	report, err := tryLock(l.client, job, l.value)
 	return jobLock{report}, err
 }
 
@@ -141,7 +141,7 @@ type jobLock struct{ locker.Report }
 
 func (l jobLock) Unlock(context.Context) error { return l.Report.Unlock() }
 
-func lock(client locker.Client, name, value string) (locker.Report, error) {
+func tryLock(client locker.Client, name, value string) (locker.Report, error) {
 	report := client.Lock(name, value, nil)
 	switch {
 	case report.Err != nil:

@@ -52,13 +52,13 @@ func New(client string, labelOf func(lock string) string) *Metrics {
 	}
 	if labelOf == nil {
 		m.labelOf = func(string) string { return "" }
-		m.begin("")
+		m.initCounters("")
 	}
 	return m
 }
 
-// begin initializes the event counters for a lock label.
-func (m *Metrics) begin(lock string) {
+// initCounters initializes the event counters for a lock label.
+func (m *Metrics) initCounters(lock string) {
 	for _, kind := range kinds {
 		m.events.WithLabelValues(lock, kind.String())
 	}
@@ -77,7 +77,7 @@ func labelValue(text string) string {
 // Observe records a lock event. Pass it to [locker.WithObserver].
 func (m *Metrics) Observe(e locker.Event) {
 	lock := labelValue(m.labelOf(e.Name))
-	m.begin(lock)
+	m.initCounters(lock)
 	m.events.WithLabelValues(lock, e.Kind.String()).Inc()
 	switch e.Kind {
 	case locker.Acquired:
@@ -101,20 +101,20 @@ type collector struct {
 	client locker.Client
 }
 
-// A figure is a metric derived from [locker.Stats].
-type figure struct {
+// A statsMetric is a metric derived from [locker.Stats].
+type statsMetric struct {
 	name, help string
 	kind       prometheus.ValueType
 	value      float64
 }
 
-func figures(s locker.Stats) []figure {
+func statsMetrics(s locker.Stats) []statsMetric {
 	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
 	healthy := 0.0
 	if s.Err == nil {
 		healthy = 1
 	}
-	return []figure{
+	return []statsMetric{
 		{"locker_healthy", "Whether the client can currently acquire locks (1) or not (0).", gauge, healthy},
 		{"locker_remaining_seconds", "Time until the client would lose its locks if etcd stopped responding now.", gauge, s.Remaining.Seconds()},
 		{"locker_held", "Number of locks the client currently holds.", gauge, float64(s.Held)},
@@ -127,13 +127,13 @@ func figures(s locker.Stats) []figure {
 	}
 }
 
-func (c collector) desc(f figure) *prometheus.Desc {
+func (c collector) desc(f statsMetric) *prometheus.Desc {
 	return prometheus.NewDesc(f.name, f.help, nil, c.labels)
 }
 
 // Describe implements [prometheus.Collector].
 func (c collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, f := range figures(locker.Stats{}) {
+	for _, f := range statsMetrics(locker.Stats{}) {
 		ch <- c.desc(f)
 	}
 	for _, m := range []prometheus.Collector{c.events, c.waits, c.holds} {
@@ -143,7 +143,7 @@ func (c collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements [prometheus.Collector]. It sends no requests to etcd.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
-	for _, f := range figures(c.client.Stats()) {
+	for _, f := range statsMetrics(c.client.Stats()) {
 		ch <- prometheus.MustNewConstMetric(c.desc(f), f.kind, f.value)
 	}
 	for _, m := range []prometheus.Collector{c.events, c.waits, c.holds} {
