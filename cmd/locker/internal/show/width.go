@@ -15,7 +15,7 @@ func runeWidth(r rune) int {
 	switch {
 	case r < utf8.RuneSelf:
 		return 1
-	case unicode.In(r, unicode.Mn, unicode.Me, unicode.Cf):
+	case unicode.In(r, unicode.Mn, unicode.Me, unicode.Cf): // combining marks and format characters
 		return 0
 	case 0x1160 <= r && r <= 0x11ff: // Hangul vowels and final consonants join the preceding letter
 		return 0

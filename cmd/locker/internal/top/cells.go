@@ -10,6 +10,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
+// lifetimes holds what is known about each lease, by lease ID. Unread leases have no entry.
 type lifetimes = map[int64]state.Lifetime
 
 // line returns the cells of a row. expanded reports whether its slots are listed beneath it.

@@ -56,14 +56,17 @@ func (k *keyboard) decode(input string, now time.Time) (actions []action) {
 		k.pending = nil
 	}
 	k.last = now
+
 	for _, b := range []byte(input) {
 		if b == esc { // starts over, which also consumes the ESC \ that terminates a control string
 			k.pending = nil
 		}
+
 		complete := completes(k.pending, b)
 		if len(k.pending) < maxSequence {
 			k.pending = append(k.pending, b)
 		}
+
 		if complete {
 			if a := bindings[string(k.pending)]; a != none {
 				actions = append(actions, a)

@@ -40,7 +40,8 @@ type rotation struct {
 	last int64   // the ID with which the previous turn ended
 }
 
-// next returns up to n IDs, skipping those in the sorted list skip.
+// next returns up to n IDs, skipping those in the sorted list skip. It starts where the previous
+// turn ended, and wraps around.
 func (r *rotation) next(n int, skip []int64) (ids []int64) {
 	start, _ := slices.BinarySearch(r.ids, r.last+1)
 	for i := 0; i < len(r.ids) && len(ids) < n; i++ {
@@ -88,6 +89,8 @@ func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err err
 	t.lifetimes, t.responded = lifetimes, now
 }
 
+// load returns the lifetimes as of the last successful round, the time of that round, and the error
+// of the latest round. The caller must not modify the map.
 func (t *leaseTable) load() (lifetimes map[int64]state.Lifetime, responded time.Time, err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -100,13 +103,15 @@ func (m *monitor) pollLeases(ctx, requests context.Context) {
 	var tracker state.Tracker
 	ticks := time.NewTicker(leaseInterval)
 	defer ticks.Stop()
+
 	for {
 		select {
 		case <-ticks.C:
-		case <-m.firstRows:
+		case <-m.firstRows: // fill in the first screen without waiting for a tick
 		case <-ctx.Done():
 			return
 		}
+
 		batch := m.leases.nextBatch()
 		read, err := tracker.Read(requests, m.conn.Etcd, m.probeKey(), batch)
 		m.leases.store(batch, read, err, time.Now())

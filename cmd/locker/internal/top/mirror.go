@@ -16,13 +16,15 @@ import (
 // on arrival, so no queue holds on to other applications' values. It is safe for concurrent use,
 // but only one read may be in progress at a time.
 type mirror struct {
-	mu              sync.Mutex
-	keys            state.Keyspace
-	timeline        timeline
-	progress        progress
-	floor           int64                 // the last scan reflects every change up to this revision
-	journal         map[string]etcd.Event // each key's last event during a read; nil between reads
-	recheckBlockers bool                  // an event may have changed the set of blockers
+	mu       sync.Mutex
+	keys     state.Keyspace
+	timeline timeline
+	progress progress
+
+	floor   int64                 // the last scan reflects every change up to this revision
+	journal map[string]etcd.Event // each key's last event during a read; nil between reads
+
+	recheckBlockers bool // an event may have changed the set of blockers
 }
 
 // progress describes how current a mirror is.
@@ -42,10 +44,12 @@ func newMirror(s state.Selection) *mirror {
 	}
 }
 
-// recordGap records that the watch may have missed events. reopened reports that it is on a new stream.
+// recordGap records that the watch may have missed events. reopened reports that it is on a new
+// stream.
 func (m *mirror) recordGap(reopened bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	m.progress.gaps++
 	if reopened {
 		clear(m.journal) // the deletion that follows a journaled put may have been missed
@@ -86,7 +90,7 @@ func (m *mirror) apply(e etcd.Event, now time.Time) {
 }
 
 // beginRead starts journaling events, and returns the number of gaps that a scan would cover. The
-// caller must end the read with scanned, blockersRead or abortRead.
+// caller must end the read with finishScan, finishBlockerRead or abortRead.
 func (m *mirror) beginRead() (gaps int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -122,16 +126,21 @@ func (m *mirror) finishScan(k state.Keyspace, floor int64, gaps int, now time.Ti
 func (m *mirror) blockers() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if !m.recheckBlockers {
 		return nil
 	}
 	m.recheckBlockers = false
+
 	awaited := map[string]bool{}
 	for key := range m.keys.KVs {
 		if name, queued := keys.LockOf(key); queued {
 			awaited[name] = true
 		}
 	}
+
+	// A key without a lease matters only while clients wait for it. The exceptions are job records
+	// and a key that the user named, which are always needed.
 	for key, kv := range m.keys.KVs {
 		if kv.Lease == 0 && !awaited[key] && m.keys.Need(key) != etcd.Always {
 			delete(m.keys.KVs, key)

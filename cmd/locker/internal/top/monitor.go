@@ -16,7 +16,8 @@ import (
 )
 
 // maxDelay is how far the screen may fall behind before it is marked stale. It leaves a round of
-// lease reads a second and a half to finish.
+// lease reads a second and a half to finish, so an etcd election that takes longer can mark the
+// screen stale until it is over.
 const maxDelay = leaseInterval + 1500*time.Millisecond
 
 // stopGrace is how long reads in flight may take to finish when top quits. etcd logs an error for a
@@ -73,6 +74,7 @@ func startMonitor(c *connect.Conn, s state.Selection) *monitor {
 // probeKey returns a key that a user with permission for the prefix may read.
 func (m *monitor) probeKey() string { return m.selection.Prefix + "\x00" }
 
+// fail reports an error that makes top exit, unless one is already pending.
 func (m *monitor) fail(err error) {
 	select {
 	case m.failed <- err:

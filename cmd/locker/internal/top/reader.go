@@ -107,6 +107,7 @@ func (m *monitor) count(ctx context.Context) (n, revision int64, err error) {
 	return r.Value.Responses[0].GetResponseRange().GetCount(), r.Value.Header.Revision, nil
 }
 
+// readBlockers reads the keys of the named locks, and adds those without a lease to the mirror.
 func (m *monitor) readBlockers(ctx context.Context, names []string) error {
 	m.mirror.beginRead()
 	kvs, err := m.conn.Etcd.ReadKeys(ctx, names...)

@@ -12,6 +12,7 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
+// A kind is the type of lock that a row shows.
 type kind int
 
 const (
@@ -133,14 +134,14 @@ func (s snapshot) selectsSlotsOf(name string) bool {
 	return s.Need(keys.Slots(keys.SlotQueue(name))) != etcd.Skip
 }
 
-// oldestToken returns the fencing token of the longest-standing holder, or a larger number if there is
-// no holder.
+// oldestToken returns the fencing token of the longest-standing holder, or a larger number if there
+// is no holder.
 func (r *row) oldestToken() int64 {
 	switch {
 	case len(r.holders) > 0:
 		return r.holders[0].revision
 	case len(r.replicas) > 0:
-		return math.MaxInt64 - 1
+		return math.MaxInt64 - 1 // a Share with no assigned partitions still sorts before idle jobs
 	}
 	return math.MaxInt64
 }

@@ -28,6 +28,7 @@ const (
 // or tail, which are never cut.
 type cell struct{ head, note, text, tail string }
 
+// A line holds the cells of one line on the screen.
 type line [numColumns]cell
 
 var titles = line{{head: "NAME"}, {head: "HOLDER"}, {head: "HELD"}, {head: "WAITING"}, {head: "RENEWED"}, {head: "LAST RUN"}}
@@ -58,8 +59,9 @@ func (c cell) fit(columns int) string {
 // A layout holds the width of each column, or 0 for a column that is omitted.
 type layout [numColumns]int
 
+// total returns the width of a whole line.
 func (l layout) total() int {
-	n := -gutter
+	n := -gutter // no gutter follows the last column
 	for _, w := range l {
 		if w > 0 {
 			n += w + gutter
@@ -104,7 +106,7 @@ func newLayout(lines []line, width int) layout {
 // disagrees about the width of a character doesn't shift the rest of the line.
 func (l layout) draw(cells line) string {
 	var b strings.Builder
-	column := 1
+	column := 1 // terminals count from 1
 	for i, w := range l {
 		if w > 0 {
 			fmt.Fprintf(&b, "\x1b[%dG%s%s", column, eraseRight, cells[i].fit(w))

@@ -79,6 +79,7 @@ func (t *timeline) replace(before, after map[string]*mvccpb.KeyValue, now time.T
 			t.put(kv, moment{at: now})
 		}
 	}
+
 	for key, old := range before {
 		if after[key] == nil {
 			t.delete(old, 0, after, moment{at: now})

@@ -86,6 +86,8 @@ func handleSignal(s *terminal.Screen, sig os.Signal) (*terminal.Screen, error) {
 	case unix.SIGWINCH: // the next frame uses the new size
 		return s, nil
 	case unix.SIGTSTP:
+		// Restore the terminal for the shell, and take it back when the process is resumed.
+		// SIGTSTP is being caught, so it takes SIGSTOP to suspend the process.
 		s.Close()
 		unix.Kill(os.Getpid(), unix.SIGSTOP)
 		return terminal.OpenScreen()

@@ -124,7 +124,7 @@ func (v *view) visibleLeases() []int64 {
 	return slices.Compact(ids)
 }
 
-// leasesOf returns the sorted leases of rows, including those of folded members.
+// leasesOf returns the sorted leases of rows, including those of clients that a row doesn't name.
 func leasesOf(rows []*row) (ids []int64) {
 	for _, r := range rows {
 		for _, c := range r.leaseOwners() {
