@@ -12,10 +12,12 @@ import (
 // Text formats a name or value for a terminal, quoting it if it contains double quotes, backslashes
 // or unprintable characters.
 func Text(text string) string {
-	if quoted := strconv.Quote(text); quoted[1:len(quoted)-1] != text {
-		return quoted
+	quoted := strconv.Quote(text)
+	betweenQuotes := quoted[1 : len(quoted)-1]
+	if betweenQuotes == text {
+		return text // nothing had to be escaped
 	}
-	return text
+	return quoted
 }
 
 // Word quotes a name as a single shell word, so that a command that contains it is safe to paste.
@@ -33,11 +35,18 @@ func Word(name string) string {
 
 // IsWord reports whether text is a single shell word that needs no quoting.
 func IsWord(text string) bool {
-	return text != "" && isPrintable(text) && !strings.ContainsAny(text, " \t\"'`\\$&|;<>()[]{}*?!~^") && text[0] != '#' && text[0] != '='
+	const shellSyntax = " \t\"'`\\$&|;<>()[]{}*?!~^"
+	if text == "" || !isPrintable(text) || strings.ContainsAny(text, shellSyntax) {
+		return false
+	}
+
+	// At the start of a word, # begins a comment, and zsh expands = to the path of a command.
+	return text[0] != '#' && text[0] != '='
 }
 
 func isPrintable(text string) bool {
-	return utf8.ValidString(text) && !strings.ContainsFunc(text, func(r rune) bool { return !strconv.IsPrint(r) })
+	unprintable := func(r rune) bool { return !strconv.IsPrint(r) }
+	return utf8.ValidString(text) && !strings.ContainsFunc(text, unprintable)
 }
 
 // escaped escapes text for use inside $'...'. It uses only octal escapes, which can't close the
@@ -46,7 +55,8 @@ func escaped(text string) string {
 	var b strings.Builder
 	for len(text) > 0 {
 		r, size := utf8.DecodeRuneInString(text)
-		if part := text[:size]; isPrintable(part) && r != '\'' && r != '\\' {
+		part := text[:size] // one character, or one byte of invalid UTF-8
+		if isPrintable(part) && r != '\'' && r != '\\' {
 			b.WriteString(part)
 		} else {
 			for _, c := range []byte(part) {

@@ -14,21 +14,26 @@ func (t *Table) Add(cells ...string) { *t = append(*t, cells) }
 
 // Print writes the table, with at least two spaces between cells.
 func (t Table) Print(w io.Writer) error {
+	const gutter = 2
 	if len(t) == 0 {
 		return nil
 	}
-	widths := make([]int, len(t[0])-1) // the last column is not padded
+
+	lastColumn := len(t[0]) - 1
+	widths := make([]int, lastColumn) // the last column is not padded
 	for _, row := range t {
 		for i := range widths {
 			widths[i] = max(widths[i], Width(row[i]))
 		}
 	}
+
 	for _, row := range t {
 		var line strings.Builder
 		for i, width := range widths {
-			line.WriteString(row[i] + strings.Repeat(" ", width-Width(row[i])+2))
+			padding := width - Width(row[i]) + gutter
+			line.WriteString(row[i] + strings.Repeat(" ", padding))
 		}
-		if _, err := io.WriteString(w, line.String()+row[len(widths)]+"\n"); err != nil {
+		if _, err := io.WriteString(w, line.String()+row[lastColumn]+"\n"); err != nil {
 			return err
 		}
 	}

@@ -20,7 +20,9 @@ func runeWidth(r rune) int {
 	case 0x1160 <= r && r <= 0x11ff: // Hangul vowels and final consonants join the preceding letter
 		return 0
 	}
-	if kind := width.LookupRune(r).Kind(); kind == width.EastAsianWide || kind == width.EastAsianFullwidth {
+
+	kind := width.LookupRune(r).Kind()
+	if kind == width.EastAsianWide || kind == width.EastAsianFullwidth {
 		return 2
 	}
 	return 1
@@ -43,14 +45,18 @@ func Shorten(text string, columns int) string {
 	if columns < 1 {
 		return ""
 	}
-	head := PrefixWithin(text, (columns-1)/2)
-	return head + Ellipsis + suffixWithin(text, columns-1-Width(head))
+
+	room := columns - 1 // the ellipsis takes one column
+	head := PrefixWithin(text, room/2)
+	tail := suffixWithin(text, room-Width(head))
+	return head + Ellipsis + tail
 }
 
 // PrefixWithin returns the longest prefix of text that fits into a number of columns.
 func PrefixWithin(text string, columns int) string {
 	for i, r := range text {
-		if columns -= runeWidth(r); columns < 0 {
+		columns -= runeWidth(r)
+		if columns < 0 {
 			return text[:i]
 		}
 	}
@@ -64,10 +70,13 @@ func suffixWithin(text string, columns int) string {
 	for i := len(text); i > 0; {
 		r, size := utf8.DecodeLastRuneInString(text[:i])
 		w := runeWidth(r)
-		if columns -= w; columns < 0 {
+		columns -= w
+		if columns < 0 {
 			break
 		}
-		if i -= size; w > 0 {
+
+		i -= size
+		if w > 0 { // a combining mark is included only with the character that it modifies
 			start = i
 		}
 	}

@@ -14,34 +14,50 @@ import (
 type lifetimes = map[int64]state.Lifetime
 
 // line returns the cells of a row. expanded reports whether its slots are listed beneath it.
-func (r *row) line(leases lifetimes, expanded bool, now time.Time) (l line) {
+func (r *row) line(leases lifetimes, expanded bool, now time.Time) line {
 	renewed, unresponsive := renewal(r.leaseOwners(), leases)
-	l[nameColumn].text = show.Word(r.name)
-	l[holderColumn] = r.holderCell(unresponsive, expanded)
-	l[renewedColumn].head = renewed
-	l[lastRunColumn].head = lastRun(r.job, now)
+
+	var cells line
+	cells[nameColumn].text = show.Word(r.name)
+	cells[holderColumn] = r.holderCell(unresponsive, expanded)
+	cells[waitingColumn] = r.waitingCell(now)
+	cells[renewedColumn].head = renewed
+	cells[lastRunColumn].head = lastRun(r.job, now)
+
 	if r.kind == blocked {
-		l[renewedColumn].head = "never"
+		cells[renewedColumn].head = "never" // the key has no lease, so no client holds it
 	} else if len(r.holders) > 0 {
-		l[heldColumn].head = r.holders[0].since.age(now)
+		cells[heldColumn].head = r.holders[0].since.age(now)
 	}
-	if len(r.waiters) > 0 {
-		first := r.waiters[0]
-		l[waitingColumn] = cell{head: fmt.Sprintf("%d: ", len(r.waiters)), note: first.role(), text: show.Text(first.value)}
-		if !first.since.at.IsZero() {
-			l[waitingColumn].tail = " " + first.since.age(now)
-		}
+	return cells
+}
+
+// waitingCell counts the waiters, and shows the first one and how long it has waited, if known.
+func (r *row) waitingCell(now time.Time) cell {
+	if len(r.waiters) == 0 {
+		return cell{}
 	}
-	return l
+
+	first := r.waiters[0]
+	c := cell{
+		head: fmt.Sprintf("%d: ", len(r.waiters)),
+		note: first.role(),
+		text: show.Text(first.value),
+	}
+	if !first.since.at.IsZero() {
+		c.tail = " " + first.since.age(now)
+	}
+	return c
 }
 
 // slotLine returns the cells for one holder of a semaphore.
-func slotLine(c client, leases lifetimes, now time.Time) (l line) {
-	l[nameColumn].head = fmt.Sprintf("  #%d", c.slot)
-	l[holderColumn].text = show.Text(c.value)
-	l[heldColumn].head = c.since.age(now)
-	l[renewedColumn].head, _ = renewal([]client{c}, leases)
-	return l
+func slotLine(holder client, leases lifetimes, now time.Time) line {
+	var cells line
+	cells[nameColumn].head = fmt.Sprintf("  #%d", holder.slot)
+	cells[holderColumn].text = show.Text(holder.value)
+	cells[heldColumn].head = holder.since.age(now)
+	cells[renewedColumn].head, _ = renewal([]client{holder}, leases)
+	return cells
 }
 
 // role returns the word that precedes the value of a reader or a writer.
@@ -58,39 +74,64 @@ func (c client) role() string {
 // holderCell names the holder. A row with several holders shows their count, and names an
 // unresponsive holder if there is one, or else the oldest.
 func (r *row) holderCell(unresponsive *client, expanded bool) cell {
-	named, count := unresponsive, ""
-	if named == nil && len(r.holders) > 0 && r.kind != share {
-		named = &r.holders[0]
+	if r.kind == share {
+		return r.shareCell(unresponsive)
 	}
-	switch n := len(r.holders); {
-	case r.kind == share && r.partitions > 0:
-		count = fmt.Sprintf("%d/%d", n, max(n, r.partitions))
-		if unresponsive == nil { // 80 columns have no room for both the count and a name
-			count += ", " + plural(len(r.replicas), "replica")
+
+	n := len(r.holders)
+	if n == 0 {
+		if len(r.waiters) == 0 && r.job.Success.Value != "" {
+			return cell{head: "last: ", text: show.Text(r.job.Success.Value)} // an idle job
 		}
-	case r.kind == share:
-		count = plural(len(r.replicas), "replica")
-	case n == 0 && len(r.waiters) == 0 && r.job.Success.Value != "":
-		return cell{head: "last: ", text: show.Text(r.job.Success.Value)}
-	case n == 0:
 		return cell{}
+	}
+
+	named := &r.holders[0]
+	if unresponsive != nil {
+		named = unresponsive
+	}
+	value := show.Text(named.value)
+
+	var count string
+	switch {
 	case r.kind == blocked:
-		return cell{head: "no lease: ", text: show.Text(named.value)}
-	case n == 1 && keys.IsDetached(named.lease): // the RENEWED column shows that too
-		return cell{note: "detached: ", text: show.Text(named.value)}
+		return cell{head: "no lease: ", text: value}
+	case n == 1 && keys.IsDetached(named.lease):
+		// A narrow screen can omit the note, because the RENEWED column shows the expiry.
+		return cell{note: "detached: ", text: value}
 	case r.kind == semaphore:
 		count = plural(n, "slot")
 	case n == 1:
-		return cell{head: named.role(), text: show.Text(named.value)}
+		return cell{head: named.role(), text: value}
 	case r.onlyReaders():
 		count = plural(n, "reader")
 	default: // `locker release` has overwritten the door
 		count = plural(n, "holder")
 	}
-	if named == nil || expanded {
+
+	if expanded {
+		return cell{head: count} // the lines beneath name the holders
+	}
+	return cell{head: count + ": ", text: value}
+}
+
+// shareCell is the holder cell of a Share. It counts the assigned partitions and the replicas, and
+// names a replica only if it is unresponsive.
+func (r *row) shareCell(unresponsive *client) cell {
+	replicas := plural(len(r.replicas), "replica")
+	count := replicas
+	if r.partitions > 0 { // the total is known, and all partitions are selected
+		assigned := len(r.holders)
+		count = fmt.Sprintf("%d/%d", assigned, max(assigned, r.partitions))
+		if unresponsive == nil { // 80 columns have no room for both the replica count and a name
+			count += ", " + replicas
+		}
+	}
+
+	if unresponsive == nil {
 		return cell{head: count}
 	}
-	return cell{head: count + ": ", text: show.Text(named.value)}
+	return cell{head: count + ": ", text: show.Text(unresponsive.value)}
 }
 
 func (r *row) onlyReaders() bool {
@@ -107,31 +148,39 @@ func (r *row) onlyReaders() bool {
 // For a detached lock, the text shows when the lock expires.
 func renewal(clients []client, leases lifetimes) (text string, unresponsive *client) {
 	var worst state.Lifetime
-	var unread, reset, expired bool
+	var anyUnread, anyReset, anyExpired bool
 	for i, c := range clients {
-		switch l, ok := leases[c.lease]; {
+		lifetime, ok := leases[c.lease]
+		switch {
 		case !ok:
-			unread = true
-		case l.Granted == 0:
-			expired = true
-		case l.Unresponsive() && (unresponsive == nil || l.Age > worst.Age):
-			worst, unresponsive = l, &clients[i]
+			anyUnread = true
+		case lifetime.Granted == 0:
+			anyExpired = true
+		case lifetime.Unresponsive():
+			// TTLs differ, so an unresponsive lease outranks even an older healthy one.
+			if unresponsive == nil || lifetime.Age > worst.Age {
+				worst = lifetime
+				unresponsive = &clients[i]
+			}
 		case unresponsive == nil:
-			reset = reset || l.Reset
-			if l.Age >= worst.Age {
-				worst = l
+			anyReset = anyReset || lifetime.Reset
+			if lifetime.Age >= worst.Age {
+				worst = lifetime
 			}
 		}
 	}
+
 	switch {
 	case unresponsive != nil:
 		return worst.String(), unresponsive
-	case expired:
+	case anyExpired:
 		return "expired", nil
-	case unread || len(clients) == 0:
+	case anyUnread || len(clients) == 0:
 		return "", nil
 	}
-	worst.Reset = reset
+
+	// If an election has reset any lease, the time of the oldest keepalive is unknown.
+	worst.Reset = anyReset
 	return worst.String(), nil
 }
 
@@ -140,21 +189,23 @@ func renewal(clients []client, leases lifetimes) (text string, unresponsive *cli
 func lastRun(j job.Job, now time.Time) string {
 	// The job's host may have a fast clock, so never show a negative age.
 	age := func(t time.Time) string { return show.Duration(max(0, now.Sub(t))) }
-	switch s := j.Success; {
+
+	success := j.Success
+	switch {
 	case !j.Exists():
 		return ""
 	case !j.FailingSince.IsZero():
 		return "failing " + age(j.FailingSince)
 	case !j.HasSucceeded():
 		return "never"
-	case !s.Ended.IsZero():
-		return age(s.Ended) + " ago"
-	case job.IsNumber(s.Tick):
-		return "tick " + job.ShowTick(s.Tick)
-	case s.Tick.After(now):
-		return "tick in " + show.Duration(s.Tick.Sub(now))
+	case !success.Ended.IsZero():
+		return age(success.Ended) + " ago"
+	case job.IsNumber(success.Tick): // the tick is not a time, so it has no age
+		return "tick " + job.ShowTick(success.Tick)
+	case success.Tick.After(now):
+		return "tick in " + show.Duration(success.Tick.Sub(now))
 	default:
-		return "tick " + age(s.Tick) + " ago"
+		return "tick " + age(success.Tick) + " ago"
 	}
 }
 

@@ -80,19 +80,25 @@ func (k *keyboard) decode(input string, now time.Time) (actions []action) {
 // completes reports whether b is the last byte of the key that begins with pending. The grammar is
 // that of ECMA-48.
 func completes(pending []byte, b byte) bool {
-	const controlStrings = "P]X^_" // DCS, OSC, SOS, PM and APC
+	// After ESC, these bytes introduce a longer sequence.
+	const (
+		controlStrings = "P]X^_"                // DCS, OSC, SOS, PM and APC
+		introducers    = "[ON" + controlStrings // CSI, SS3 and SS2 as well
+	)
 	isIntermediate := ' ' <= b && b <= '/'
+	isParameter := '0' <= b && b <= '?'
+
 	switch {
 	case len(pending) == 0:
 		return b != esc
 	case len(pending) == 1: // Alt and a key, unless b introduces a longer sequence
-		return !isIntermediate && strings.IndexByte("[ON"+controlStrings, b) < 0
+		return !isIntermediate && strings.IndexByte(introducers, b) < 0
 	case strings.IndexByte(controlStrings, pending[1]) >= 0:
-		return b == bel
+		return b == bel // decode handles the other terminator, ESC \
 	case string(pending) == "\x1b[" && b == '[': // F1 to F5 on the Linux console
 		return false
-	case pending[1] == '[' || pending[1] == 'O':
-		return b < ' ' || b > '?' // anything but a parameter or an intermediate byte
+	case pending[1] == '[' || pending[1] == 'O': // cursor and function keys
+		return !isParameter && !isIntermediate
 	}
 	return !isIntermediate
 }

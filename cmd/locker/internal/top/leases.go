@@ -58,35 +58,49 @@ func (r *rotation) next(n int, skip []int64) (ids []int64) {
 func (t *leaseTable) want(ids, all []int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.wanted.ids, t.all.ids = ids, all
+
+	t.wanted.ids = ids
+	t.all.ids = all
 }
 
 // nextBatch returns the leases to read in the next round.
 func (t *leaseTable) nextBatch() []int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	batch := t.wanted.next(maxLeases, nil)
-	return append(batch, t.all.next(min(maxOffScreen, maxLeases-len(batch)), t.wanted.ids)...)
+
+	onScreen := t.wanted.next(maxLeases, nil)
+	room := min(maxOffScreen, maxLeases-len(onScreen))
+	offScreen := t.all.next(room, t.wanted.ids)
+	return append(onScreen, offScreen...)
 }
 
-// store records the outcome of a round.
+// store records the outcome of a round that asked for the leases in batch and got those in read.
 func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err error, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.err = err; err != nil {
+
+	t.err = err
+	if err != nil {
 		return
 	}
-	lifetimes := make(map[int64]state.Lifetime, len(t.wanted.ids))
+
+	// Wanted leases keep their lifetimes until their next turn. The view may still be reading the
+	// old map, so build a new one.
+	updated := make(map[int64]state.Lifetime, len(t.wanted.ids))
 	for _, id := range t.wanted.ids {
-		if l, ok := t.lifetimes[id]; ok {
-			lifetimes[id] = l
+		if lifetime, ok := t.lifetimes[id]; ok {
+			updated[id] = lifetime
 		}
 	}
+
+	// A lease that etcd didn't report in time is missing from read, and becomes unread again.
 	for _, id := range batch {
-		delete(lifetimes, id)
+		delete(updated, id)
 	}
-	maps.Copy(lifetimes, read)
-	t.lifetimes, t.responded = lifetimes, now
+	maps.Copy(updated, read)
+
+	t.lifetimes = updated
+	t.responded = now
 }
 
 // load returns the lifetimes as of the last successful round, the time of that round, and the error

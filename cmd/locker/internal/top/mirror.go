@@ -57,34 +57,42 @@ func (m *mirror) recordGap(reopened bool) {
 }
 
 // apply stores a change that the watch reported.
-func (m *mirror) apply(e etcd.Event, now time.Time) {
+func (m *mirror) apply(event etcd.Event, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	key := string(e.KV.Key)
-	old, need := m.keys.KVs[key], m.keys.Need(key)
+
+	key := string(event.KV.Key)
+	old := m.keys.KVs[key]
+	need := m.keys.Need(key)
 	if need == etcd.Skip {
-		return
+		return // the key is not selected
 	}
-	if old == nil && need == etcd.IfLeased && e.KV.Lease == 0 {
+	if old == nil && need == etcd.IfLeased && event.KV.Lease == 0 {
 		// Drop another application's value, but still invalidate any older version that a read in
 		// progress returns. If the key blocks a lock, it is then read again.
-		e = etcd.Event{KV: &mvccpb.KeyValue{Key: e.KV.Key, ModRevision: e.KV.ModRevision}, Deleted: true}
+		tombstone := &mvccpb.KeyValue{Key: event.KV.Key, ModRevision: event.KV.ModRevision}
+		event = etcd.Event{KV: tombstone, Deleted: true}
 	}
+
 	m.recheckBlockers = true
 	if m.journal != nil {
-		m.journal[key] = e
+		m.journal[key] = event // the read in progress may miss this change
 	}
-	if e.KV.ModRevision <= m.floor { // a late put would resurrect a key that the scan found deleted
-		return
+	if event.KV.ModRevision <= m.floor {
+		return // a late put would resurrect a key that the scan found deleted
 	}
-	m.keys.Apply(e)
-	switch kv := m.keys.KVs[key]; {
-	case kv == old:
-		return
-	case kv == nil:
-		m.timeline.delete(old, e.KV.ModRevision, m.keys.KVs, moment{now, true})
-	default:
-		m.timeline.put(kv, moment{now, true})
+
+	m.keys.Apply(event)
+	kv := m.keys.KVs[key]
+	if kv == old {
+		return // a read has overtaken the event, or the deleted key was not in the mirror
+	}
+
+	seen := moment{at: now, exact: true}
+	if kv == nil {
+		m.timeline.delete(old, event.KV.ModRevision, m.keys.KVs, seen)
+	} else {
+		m.timeline.put(kv, seen)
 	}
 	m.progress.changes++
 }
@@ -102,21 +110,30 @@ func (m *mirror) beginRead() (gaps int) {
 func (m *mirror) abortRead() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.journal, m.recheckBlockers = nil, true
+
+	m.journal = nil
+	m.recheckBlockers = true // so that a failed read of blockers is retried
 }
 
-// finishScan replaces all keys with the result of a scan that began at the revision floor. A scan is
-// not a snapshot, so later events are replayed unless the scan found a newer version of their key.
-func (m *mirror) finishScan(k state.Keyspace, floor int64, gaps int, now time.Time) {
+// finishScan replaces all keys with the result of a scan that began at the revision floor. gaps is
+// the result of beginRead.
+func (m *mirror) finishScan(scanned state.Keyspace, floor int64, gaps int, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	for _, e := range m.journal {
-		if e.KV.ModRevision > floor {
-			k.Apply(e)
+
+	// A scan is not a snapshot, so replay the later events. Apply skips an event if the scan found
+	// a newer version of its key.
+	for _, event := range m.journal {
+		if event.KV.ModRevision > floor {
+			scanned.Apply(event)
 		}
 	}
-	m.timeline.replace(m.keys.KVs, k.KVs, now)
-	m.keys, m.floor, m.journal, m.recheckBlockers = k, floor, nil, true
+	m.journal = nil
+
+	m.timeline.replace(m.keys.KVs, scanned.KVs, now)
+	m.keys = scanned
+	m.floor = floor
+	m.recheckBlockers = true
 	m.progress.covered = gaps
 	m.progress.changes++
 }
@@ -150,17 +167,23 @@ func (m *mirror) blockers() []string {
 	return m.keys.Blockers()
 }
 
-// finishBlockerRead stores the keys without a lease among kvs. The watch reports the others.
+// finishBlockerRead ends a read of the keys that blockers returned, and stores those that have no
+// lease.
 func (m *mirror) finishBlockerRead(kvs []*mvccpb.KeyValue) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	for _, kv := range kvs {
-		key := string(kv.Key)
-		e, changed := m.journal[key]
-		if kv.Lease == 0 && (!changed || e.KV.ModRevision <= kv.ModRevision) {
-			m.keys.KVs[key] = kv
-			m.progress.changes++
+		if kv.Lease != 0 {
+			continue // an ordinary holder, which the watch reports
 		}
+		key := string(kv.Key)
+		if event, ok := m.journal[key]; ok && event.KV.ModRevision > kv.ModRevision {
+			continue // the key has changed since it was read
+		}
+
+		m.keys.KVs[key] = kv
+		m.progress.changes++
 	}
 	m.journal = nil
 }
@@ -181,6 +204,10 @@ type snapshot struct {
 func (m *mirror) snapshot() snapshot {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	k := state.Keyspace{Selection: m.keys.Selection, KVs: maps.Clone(m.keys.KVs)}
-	return snapshot{k, maps.Clone(m.timeline.histories), m.progress}
+
+	return snapshot{
+		Keyspace: state.Keyspace{Selection: m.keys.Selection, KVs: maps.Clone(m.keys.KVs)},
+		history:  maps.Clone(m.timeline.histories),
+		progress: m.progress,
+	}
 }

@@ -1,7 +1,6 @@
 package top
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -46,27 +45,38 @@ type monitor struct {
 }
 
 // startMonitor starts a monitor. The caller must call its stop function.
-func startMonitor(c *connect.Conn, s state.Selection) *monitor {
+func startMonitor(conn *connect.Conn, selection state.Selection) *monitor {
 	m := &monitor{
-		updated: make(chan struct{}, 1), failed: make(chan error, 1),
-		watchGap: make(chan struct{}, 1), firstRows: make(chan struct{}, 1),
-		conn: c, selection: s, mirror: newMirror(s),
+		updated:   make(chan struct{}, 1),
+		failed:    make(chan error, 1),
+		conn:      conn,
+		selection: selection,
+		mirror:    newMirror(selection),
+		watchGap:  make(chan struct{}, 1),
+		firstRows: make(chan struct{}, 1),
 	}
-	m.leases.responded = time.Now()
-	ctx, cancel := context.WithCancel(context.Background())
-	requests, abort := context.WithCancel(context.Background())
-	done := c.Etcd.Await()
-	watch := c.Etcd.Watch(s.Prefix, etcd.WatchOptions{Prefix: true}, m.handle)
-	var running sync.WaitGroup
-	running.Go(func() { m.readKeys(ctx, requests) })
-	running.Go(func() { m.pollLeases(ctx, requests) })
+	m.leases.responded = time.Now() // the first round of lease reads also gets maxDelay
+
+	// Requests have their own context, so that those in flight can finish when the loops stop.
+	ctx, stopLoops := context.WithCancel(context.Background())
+	requests, abortRequests := context.WithCancel(context.Background())
+
+	stopAwaiting := conn.Etcd.Await() // makes the client check that the watch keeps up
+	watch := conn.Etcd.Watch(selection.Prefix, etcd.WatchOptions{Prefix: true}, m.handle)
+
+	var loops sync.WaitGroup
+	loops.Go(func() { m.readKeys(ctx, requests) })
+	loops.Go(func() { m.pollLeases(ctx, requests) })
+
 	m.stop = func() {
-		cancel()
+		stopLoops()
 		watch.Close()
-		done()
-		defer time.AfterFunc(stopGrace, abort).Stop()
-		running.Wait()
-		abort()
+		stopAwaiting()
+
+		grace := time.AfterFunc(stopGrace, abortRequests)
+		defer grace.Stop()
+		loops.Wait()
+		abortRequests()
 	}
 	return m
 }
@@ -89,9 +99,11 @@ func (m *monitor) handle(e etcd.Event) {
 		m.fail(e.Err)
 	case e.KV != nil:
 		m.mirror.apply(e, time.Now())
-	default:
-		m.mirror.recordGap(e.Opened != 0)
-		if e.Opened != 0 {
+	default: // the watch has opened, or may have missed a change while it was open
+		opened := e.Opened != 0
+		m.mirror.recordGap(opened)
+		if opened {
+			// checkHealth treats the watch as disconnected whenever the counter is past this value.
 			m.movesAtOpen.Store(m.conn.Etcd.Stats().StreamsMoved)
 		}
 		syncutil.Notify(m.watchGap)
@@ -100,18 +112,14 @@ func (m *monitor) handle(e etcd.Event) {
 
 // frame brings v up to date and returns its next frame.
 func (m *monitor) frame(v *view, width, height int) string {
-	now, wasLoaded := time.Now(), m.shown.loaded()
-	switch p := m.mirror.status(); {
-	case p.changes == m.shown.changes || !p.loaded():
-		m.caughtUp = now
-	case p.covered != m.shown.covered || !now.Before(m.nextFold):
-		s := m.mirror.snapshot()
-		v.setRows(fold(s))
-		m.shown, m.caughtUp = s.progress, now
-		m.nextFold = time.Now().Add(restAfter(time.Since(now), int64(len(s.KVs))))
-	}
+	now := time.Now()
+	wasLoaded := m.shown.loaded()
+
+	m.updateRows(v, now)
 	m.checkHealth(v, now)
 	frame := v.frame(width, height, now)
+
+	// Drawing the frame has determined which rows are visible.
 	m.leases.want(v.visibleLeases(), v.allLeases)
 	if !wasLoaded && m.shown.loaded() {
 		syncutil.Notify(m.firstRows)
@@ -119,28 +127,59 @@ func (m *monitor) frame(v *view, width, height int) string {
 	return frame
 }
 
+// updateRows rebuilds the rows of v if the mirror has changed.
+func (m *monitor) updateRows(v *view, now time.Time) {
+	latest := m.mirror.status()
+	if latest.changes == m.shown.changes || !latest.loaded() {
+		m.caughtUp = now
+		return
+	}
+
+	// Folding many keys is expensive, so events have to wait. A new scan doesn't, because the
+	// screen is marked stale until it is shown.
+	rescanned := latest.covered != m.shown.covered
+	if !rescanned && now.Before(m.nextFold) {
+		return
+	}
+
+	snap := m.mirror.snapshot()
+	v.setRows(fold(snap))
+	m.shown = snap.progress
+	m.caughtUp = now
+
+	finished := time.Now()
+	rest := restAfter(time.Since(now), int64(len(snap.KVs)))
+	m.nextFold = finished.Add(rest)
+}
+
 // checkHealth updates v with the lease lifetimes, and with whether its rows may be out of date.
 func (m *monitor) checkHealth(v *view, now time.Time) {
 	lifetimes, responded, err := m.leases.load()
 	if err == nil && now.Sub(responded) > maxDelay {
-		err = etcd.ErrNoAnswer
+		err = etcd.ErrNoAnswer // a round of lease reads is overdue, but has not failed yet
 	}
 	if err != nil {
 		lifetimes = nil // "2s ago" would no longer be true
 	} else if readErr := m.readErr.Load(); readErr != nil {
 		err = *readErr
 	}
-	v.lifetimes, v.stale = lifetimes, ""
+	v.lifetimes = lifetimes
+
 	switch {
 	case err != nil:
 		v.stale = describe(err)
 	case m.conn.Etcd.Stats().StreamsMoved != m.movesAtOpen.Load():
-		v.stale = "the watch is disconnected"
+		v.stale = "the watch is disconnected" // it has left its stream, and has not reopened yet
 	case m.mirror.status().gaps > m.shown.covered:
 		v.stale = "reloading the keys"
 	case now.Sub(m.caughtUp) > maxDelay:
 		v.stale = "catching up on changes"
+	default:
+		v.stale = ""
 	}
+
+	// The status line counts "STALE for" from this time, so even a view that has never been current
+	// needs one.
 	if v.stale == "" || v.confirmed.IsZero() {
 		v.confirmed = responded
 	}
@@ -148,11 +187,17 @@ func (m *monitor) checkHealth(v *view, now time.Time) {
 
 // describe returns the reason for the status line when a request has failed.
 func describe(err error) string {
-	if !errors.Is(err, etcd.ErrNoAnswer) && !etcd.Classify(err).Transient {
-		return "read failed: " + show.Text(cmp.Or(etcd.LastAttempt(err), err).Error())
+	unresponsive := errors.Is(err, etcd.ErrNoAnswer) || etcd.Classify(err).Transient
+	lastAttempt := etcd.LastAttempt(err)
+
+	switch {
+	case unresponsive && lastAttempt != nil:
+		return "etcd is not responding: " + show.Text(lastAttempt.Error())
+	case unresponsive:
+		return "etcd is not responding"
+	case lastAttempt != nil:
+		return "read failed: " + show.Text(lastAttempt.Error())
+	default:
+		return "read failed: " + show.Text(err.Error())
 	}
-	if last := etcd.LastAttempt(err); last != nil {
-		return "etcd is not responding: " + show.Text(last.Error())
-	}
-	return "etcd is not responding"
 }

@@ -1,7 +1,6 @@
 package top
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -34,35 +33,50 @@ func restAfter(elapsed time.Duration, n int64) time.Duration {
 // and keys without a lease that block waiters. It retries failed reads, except for the first scan.
 // requests bounds the reads.
 func (m *monitor) readKeys(ctx, requests context.Context) {
+	// Wait for the watch to open. Changes between an earlier scan and that moment would be missed.
 	select {
-	case <-m.watchGap: // changes between a scan and the opening of the watch would be missed
+	case <-m.watchGap:
 	case <-ctx.Done():
 	}
+
 	var nextScan time.Time
-	for ; ctx.Err() == nil; m.pause(ctx) {
+	for ctx.Err() == nil {
 		var err error
-		if m.mirror.status().needsScan() && !time.Now().Before(nextScan) {
+		scanDue := m.mirror.status().needsScan() && !time.Now().Before(nextScan)
+		if scanDue {
 			var rest time.Duration
 			rest, err = m.scan(requests)
 			nextScan = time.Now().Add(max(rest, readInterval))
-		} else if names := m.mirror.blockers(); len(names) > 0 {
-			err = m.readBlockers(requests, names)
 		} else {
-			if !m.mirror.status().needsScan() {
-				m.readErr.Store(nil) // a failed read of blockers no longer matters
+			names := m.mirror.blockers()
+			if len(names) == 0 {
+				m.clearBlockerErr()
+				m.pause(ctx)
+				continue
 			}
-			continue
+			err = m.readBlockers(requests, names)
 		}
+
 		switch {
 		case err == nil:
 			m.readErr.Store(nil)
 		case !m.mirror.status().loaded():
-			m.fail(err)
+			m.fail(err) // without a first scan, there is nothing to show
 			return
 		default:
-			m.readErr.Store(&err)
+			m.readErr.Store(&err) // the old rows stay on the screen, marked stale
 		}
+
 		syncutil.Notify(m.updated)
+		m.pause(ctx)
+	}
+}
+
+// clearBlockerErr forgets a failed read of blockers, which no longer matters once there are none to
+// read. While a scan is pending, the error may be from a failed scan, so it stays.
+func (m *monitor) clearBlockerErr() {
+	if !m.mirror.status().needsScan() {
+		m.readErr.Store(nil)
 	}
 }
 
@@ -79,32 +93,44 @@ func (m *monitor) pause(ctx context.Context) {
 // before the next scan.
 func (m *monitor) scan(ctx context.Context) (rest time.Duration, err error) {
 	// This request waits out an outage. The scan that follows covers the gaps reported meanwhile.
-	if err := m.conn.Etcd.Readable(m.conn.Etcd.Within(ctx), m.probeKey(), false); err != nil {
+	limit := m.conn.Etcd.Within(ctx)
+	if err := m.conn.Etcd.Readable(limit, m.probeKey(), false /* prefix */); err != nil {
 		return 0, err
 	}
-	gaps, began := m.mirror.beginRead(), time.Now()
-	n, revision, err := m.count(ctx)
-	var k state.Keyspace
+
+	gaps := m.mirror.beginRead()
+	began := time.Now()
+
+	var scanned state.Keyspace
+	numKeys, revision, err := m.count(ctx)
 	if err == nil {
-		k, err = state.Read(ctx, m.conn, m.selection)
+		scanned, err = state.Read(ctx, m.conn, m.selection)
 	}
-	if err == nil {
-		m.mirror.finishScan(k, revision, gaps, time.Now())
-	} else {
+
+	if err != nil {
 		m.mirror.abortRead()
+	} else {
+		m.mirror.finishScan(scanned, revision, gaps, time.Now())
 	}
-	return restAfter(time.Since(began), n), err
+	return restAfter(time.Since(began), numKeys), err
 }
 
 // count returns the number of keys that a scan has to list, and etcd's current revision.
 func (m *monitor) count(ctx context.Context) (n, revision int64, err error) {
-	op := keys.Page(cmp.Or(m.selection.Prefix, "\x00"), m.selection.Prefix, 0)
-	op.GetRequestRange().CountOnly = true
-	r := m.conn.Etcd.CommitAlone(m.conn.Etcd.Within(ctx), &pb.TxnRequest{Success: []*pb.RequestOp{op}})
-	if r.Err != nil {
-		return 0, 0, r.Err
+	from := m.selection.Prefix
+	if from == "" {
+		from = "\x00" // etcd rejects an empty key
 	}
-	return r.Value.Responses[0].GetResponseRange().GetCount(), r.Value.Header.Revision, nil
+	op := keys.Page(from, m.selection.Prefix, 0 /* no limit */)
+	op.GetRequestRange().CountOnly = true
+	txn := &pb.TxnRequest{Success: []*pb.RequestOp{op}}
+
+	result := m.conn.Etcd.CommitAlone(m.conn.Etcd.Within(ctx), txn)
+	if result.Err != nil {
+		return 0, 0, result.Err
+	}
+	resp := result.Value
+	return resp.Responses[0].GetResponseRange().GetCount(), resp.Header.Revision, nil
 }
 
 // readBlockers reads the keys of the named locks, and adds those without a lease to the mirror.

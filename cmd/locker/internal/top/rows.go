@@ -45,85 +45,136 @@ type row struct {
 	job        job.Job
 }
 
-// fold groups keys into rows. The locks with the most waiters come first, then those that have been
-// held the longest, then idle jobs.
+// A rowID identifies a row, since locks of different kinds can have the same name. A Share has the
+// ID of a semaphore; see [classify].
+type rowID struct {
+	name string
+	kind kind
+}
+
+// fold groups keys into rows, in the order of [compareRows].
 func fold(s snapshot) []*row {
-	type identity struct {
-		name string
-		kind kind
-	}
 	var rows []*row
-	index := map[identity]*row{}
-	for _, h := range s.Holders() {
-		name, kind, isReplica := classify(h)
-		r := index[identity{name, kind}]
+	index := map[rowID]*row{}
+	for _, holder := range s.Holders() {
+		id, isReplica := classify(holder)
+		r := index[id]
 		if r == nil {
-			r = &row{name: name, kind: kind}
-			rows, index[identity{name, kind}] = append(rows, r), r
+			r = &row{name: id.name, kind: id.kind}
+			rows = append(rows, r)
+			index[id] = r
 		}
-		r.add(s, h, isReplica)
+		r.addWaiters(s, holder)
+		r.addHolder(s, holder, isReplica)
 	}
+
 	for _, j := range s.Jobs() {
-		var r *row
-		for kind := range share {
-			r = cmp.Or(r, index[identity{j.Name, kind}])
-		}
-		if r == nil {
+		r := findRow(index, j.Name)
+		if r == nil { // the job is idle
 			r = &row{name: j.Name}
 			rows = append(rows, r)
 		}
 		r.job = j
 	}
+
 	byArrival := func(a, b client) int { return cmp.Compare(a.revision, b.revision) }
 	for _, r := range rows {
 		slices.SortStableFunc(r.holders, byArrival)
 		slices.SortStableFunc(r.waiters, byArrival)
 	}
-	slices.SortStableFunc(rows, func(a, b *row) int {
-		if c := cmp.Or(len(b.waiters)-len(a.waiters), cmp.Compare(a.oldestToken(), b.oldestToken())); c != 0 {
-			return c
-		}
-		return strings.Compare(a.name, b.name)
-	})
+	slices.SortStableFunc(rows, compareRows)
 	return rows
+}
+
+// findRow returns a row of any kind that has the given name, or nil if there is none.
+func findRow(index map[rowID]*row, name string) *row {
+	for _, k := range []kind{lock, blocked, rwLock, semaphore} {
+		if r := index[rowID{name: name, kind: k}]; r != nil {
+			return r
+		}
+	}
+	return nil
+}
+
+// compareRows puts the locks with the most waiters first, then those that have been held the
+// longest, then idle jobs.
+func compareRows(a, b *row) int {
+	if c := cmp.Compare(len(b.waiters), len(a.waiters)); c != 0 {
+		return c
+	}
+	if c := cmp.Compare(a.oldestToken(), b.oldestToken()); c != 0 {
+		return c
+	}
+	return strings.Compare(a.name, b.name)
 }
 
 // classify returns the row that a key belongs to. A Share counts as a semaphore until a replica's
 // key is added to its row.
-func classify(h state.Holder) (name string, k kind, isReplica bool) {
+func classify(h state.Holder) (id rowID, isReplica bool) {
 	switch {
-	case h.IsPlain():
-		return h.Name, blocked, false
+	case h.IsPlain(): // the key has no lease
+		id = rowID{name: h.Name, kind: blocked}
 	case h.RWLock != "":
-		return h.RWLock, rwLock, false
+		id = rowID{name: h.RWLock, kind: rwLock}
 	case h.Semaphore != "":
-		name, isReplica = strings.CutSuffix(h.Semaphore, keys.Replicas(""))
-		return name, semaphore, isReplica
+		// The replicas of a Share hold slots of a second semaphore, whose name has a suffix.
+		id.name, isReplica = strings.CutSuffix(h.Semaphore, keys.Replicas(""))
+		id.kind = semaphore
+	default:
+		id = rowID{name: h.Name, kind: lock}
 	}
-	return h.Name, lock, false
+	return id, isReplica
 }
 
-func (r *row) add(s snapshot, h state.Holder, isReplica bool) {
+// addWaiters adds the clients that wait for one of the row's keys.
+func (r *row) addWaiters(s snapshot, h state.Holder) {
 	for _, w := range h.Waiters {
 		key := keys.Entry(h.Name, w.Lease)
-		if door := s.KVs[h.Name]; h.RWLock != "" && door != nil && door.ModRevision == w.Since {
-			key = h.Name // this client has left the queue and waits at the door
+		revision := w.Since
+
+		door := s.KVs[h.Name]
+		if h.RWLock != "" && door != nil && door.ModRevision == w.Since {
+			// This client has left the queue and waits at the door. It is ahead of the queue,
+			// although the door was written later.
+			key = h.Name
+			revision = 0
 		}
-		waiter, revision := h.Waiter(w), w.Since
-		if key == h.Name {
-			revision = 0 // ahead of the queue, although the door was written later
-		}
-		r.waiters = append(r.waiters, client{value: waiter.Value, mode: waiter.Mode, revision: revision, since: s.history[key].waiting})
+
+		waiter := h.Waiter(w)
+		r.waiters = append(r.waiters, client{
+			value:    waiter.Value,
+			mode:     waiter.Mode,
+			revision: revision,
+			since:    s.history[key].waiting,
+		})
 	}
+}
+
+// addHolder adds the client that holds one of the row's keys. isReplica reports that the key
+// announces a replica of a Share.
+func (r *row) addHolder(s snapshot, h state.Holder, isReplica bool) {
 	if h.Token == 0 {
-		return
+		return // there are only waiters
 	}
-	c := client{h.Value, h.Mode, h.Slot, h.Lease, h.Token, s.history[h.Name].holding}
+
+	holder := client{
+		value:    h.Value,
+		mode:     h.Mode,
+		slot:     h.Slot,
+		lease:    h.Lease,
+		revision: h.Token,
+		since:    s.history[h.Name].holding,
+	}
 	if !isReplica {
-		r.holders = append(r.holders, c)
+		r.holders = append(r.holders, holder)
 		return
 	}
-	r.kind, r.replicas = share, append(r.replicas, c)
+
+	r.kind = share
+	r.replicas = append(r.replicas, holder)
+
+	// Each replica announces the partition count that it was configured with. Show a total only if
+	// all partitions are selected, because the others would appear to be unassigned.
 	if replica, ok := keys.ReplicaOf(r.name, s.KVs[h.Name]); ok && s.selectsSlotsOf(r.name) {
 		r.partitions = max(r.partitions, replica.Knows)
 	}

@@ -31,10 +31,24 @@ type cell struct{ head, note, text, tail string }
 // A line holds the cells of one line on the screen.
 type line [numColumns]cell
 
-var titles = line{{head: "NAME"}, {head: "HOLDER"}, {head: "HELD"}, {head: "WAITING"}, {head: "RENEWED"}, {head: "LAST RUN"}}
+var titles = line{
+	nameColumn:    {head: "NAME"},
+	holderColumn:  {head: "HOLDER"},
+	heldColumn:    {head: "HELD"},
+	waitingColumn: {head: "WAITING"},
+	renewedColumn: {head: "RENEWED"},
+	lastRunColumn: {head: "LAST RUN"},
+}
 
 // weights are the proportions in which the columns share a narrow screen.
-var weights = [numColumns]int{nameColumn: 4, holderColumn: 4, heldColumn: 1, waitingColumn: 3, renewedColumn: 1, lastRunColumn: 1}
+var weights = [numColumns]int{
+	nameColumn:    4,
+	holderColumn:  4,
+	heldColumn:    1,
+	waitingColumn: 3,
+	renewedColumn: 1,
+	lastRunColumn: 1,
+}
 
 // leastText is how far the text in each column may be shortened before another column is dropped.
 var leastText = [numColumns]int{nameColumn: minName, holderColumn: 1, waitingColumn: minWaiter}
@@ -42,18 +56,26 @@ var leastText = [numColumns]int{nameColumn: minName, holderColumn: 1, waitingCol
 // dropOrder lists the columns that a narrow screen can do without, the least important one first.
 var dropOrder = []int{lastRunColumn, heldColumn, waitingColumn, renewedColumn, holderColumn}
 
+// fit returns as much of the cell as fits into a number of terminal columns.
 func (c cell) fit(columns int) string {
-	if whole := c.head + c.note + c.text + c.tail; show.Width(whole) <= columns {
+	whole := c.head + c.note + c.text + c.tail
+	if show.Width(whole) <= columns {
 		return whole
 	}
-	if columns-show.Width(c.head+c.tail) < min(show.Width(c.text), minWaiter) {
-		c.tail = ""
+
+	// The tail is how long a waiter has waited, which matters less than recognizing the waiter.
+	tail := c.tail
+	room := columns - show.Width(c.head+tail)
+	if room < min(show.Width(c.text), minWaiter) {
+		tail = ""
+		room = columns - show.Width(c.head)
 	}
-	text := c.head + show.Shorten(c.text, columns-show.Width(c.head+c.tail)) + c.tail
-	if show.Width(text) > columns {
-		return show.Ellipsis
+
+	shortened := c.head + show.Shorten(c.text, room) + tail
+	if show.Width(shortened) > columns {
+		return show.Ellipsis // even the head is too wide, and a number must not be cut
 	}
-	return text
+	return shortened
 }
 
 // A layout holds the width of each column, or 0 for a column that is omitted.
@@ -72,34 +94,63 @@ func (l layout) total() int {
 
 // newLayout fits the titles and lines into the width of the screen.
 func newLayout(lines []line, width int) layout {
-	var full, least layout
-	for _, l := range lines {
-		for i, c := range l {
-			head, text := show.Width(c.head), min(show.Width(c.note+c.text), width)
-			full[i], least[i] = max(full[i], head+text+show.Width(c.tail)), max(least[i], head+min(text, leastText[i]))
-		}
-	}
-	for i, title := range titles {
-		if i != lastRunColumn || full[i] > 0 { // without jobs, the space is better spent on names
-			full[i], least[i] = max(full[i], len(title.head)), max(least[i], len(title.head))
-		}
-	}
+	widths, least := measure(lines, width)
+
+	// Drop columns until the rest can be made to fit.
 	for _, i := range dropOrder {
 		if least.total() > width {
-			full[i], least[i] = 0, 0
+			widths[i] = 0
+			least[i] = 0
 		}
 	}
+	// The name is never dropped, so it has to fit however narrow the screen is.
 	least[nameColumn] = min(least[nameColumn], width)
-	for full.total() > width {
-		widest := -1
-		for i, w := range full {
-			if w > least[i] && (widest < 0 || w*weights[widest] >= full[widest]*weights[i]) {
-				widest = i
-			}
-		}
-		full[widest]--
+
+	for widths.total() > width {
+		i := widths.nextToShrink(least)
+		widths[i]--
 	}
-	return full
+	return widths
+}
+
+// measure returns the widths that the columns need to show all their text, and the least widths at
+// which they are still useful.
+func measure(lines []line, screenWidth int) (full, least layout) {
+	for _, cells := range lines {
+		for i, c := range cells {
+			head := show.Width(c.head)
+			text := min(show.Width(c.note+c.text), screenWidth)
+			full[i] = max(full[i], head+text+show.Width(c.tail))
+
+			shortText := min(text, leastText[i])
+			least[i] = max(least[i], head+shortText)
+		}
+	}
+
+	for i, title := range titles {
+		if i == lastRunColumn && full[i] == 0 {
+			continue // without jobs, the space is better spent on names
+		}
+		full[i] = max(full[i], len(title.head))
+		least[i] = max(least[i], len(title.head))
+	}
+	return full, least
+}
+
+// nextToShrink returns the column that is the widest for its weight, among those that exceed their
+// least width. There must be such a column.
+func (l layout) nextToShrink(least layout) int {
+	widest := -1
+	for i, w := range l {
+		if w <= least[i] {
+			continue
+		}
+		// Cross-multiplying compares the ratios of width to weight without rounding.
+		if widest < 0 || w*weights[widest] >= l[widest]*weights[i] {
+			widest = i
+		}
+	}
+	return widest
 }
 
 // draw returns the output for one line. Each cell is positioned absolutely, so a terminal that
@@ -109,7 +160,9 @@ func (l layout) draw(cells line) string {
 	column := 1 // terminals count from 1
 	for i, w := range l {
 		if w > 0 {
-			fmt.Fprintf(&b, "\x1b[%dG%s%s", column, eraseRight, cells[i].fit(w))
+			fmt.Fprintf(&b, moveToColumn, column)
+			b.WriteString(eraseRight)
+			b.WriteString(cells[i].fit(w))
 			column += w + gutter
 		}
 	}

@@ -34,25 +34,34 @@ type history struct {
 type timeline struct {
 	histories map[string]history
 
-	// A handoff deletes a queue entry and puts the lock in one revision. These fields carry the
+	// A handoff deletes a queue entry and puts the lock in one revision. lastDequeued carries the
 	// start of the wait from the deletion to the put.
-	entry    string
-	revision int64
-	waiting  moment
+	lastDequeued deletedEntry
+}
+
+// A deletedEntry is a queue entry that has been deleted.
+type deletedEntry struct {
+	key      string
+	revision int64  // of the deletion
+	waiting  moment // when its client began to wait
 }
 
 // put records a new version of a key.
 func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 	key := string(kv.Key)
-	h := history{now, now}
+	h := history{waiting: now, holding: now}
+
+	// A client that acquires the door may have to keep waiting, so its wait still counts from when
+	// it joined the queue. The deletion of its entry can be reported before or after this put.
 	if keys.IsRW(key) {
 		entry := keys.Entry(key, kv.Lease)
 		if queued, ok := t.histories[entry]; ok {
 			h.waiting = queued.waiting
-		} else if t.entry == entry && t.revision == kv.ModRevision {
-			h.waiting = t.waiting
+		} else if t.lastDequeued.key == entry && t.lastDequeued.revision == kv.ModRevision {
+			h.waiting = t.lastDequeued.waiting
 		}
 	}
+
 	t.histories[key] = h
 }
 
@@ -61,14 +70,18 @@ func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 func (t *timeline) delete(old *mvccpb.KeyValue, revision int64, kvs map[string]*mvccpb.KeyValue, now moment) {
 	key := string(old.Key)
 	if _, queued := keys.LockOf(key); queued {
-		t.entry, t.revision, t.waiting = key, revision, t.histories[key].waiting
+		t.lastDequeued = deletedEntry{key: key, revision: revision, waiting: t.histories[key].waiting}
 	} else if name, isRW := keys.RWLockOf(key); isRW {
-		if door := kvs[keys.Door(name)]; door != nil && old.ModRevision < door.ModRevision {
-			h := t.histories[keys.Door(name)]
-			h.holding = now // the last of the earlier readers to leave lets the writer in
-			t.histories[keys.Door(name)] = h
+		// The writer at the door holds the lock from when the last of the earlier readers leaves,
+		// so each one that leaves moves that time forward.
+		doorKey := keys.Door(name)
+		if door := kvs[doorKey]; door != nil && old.ModRevision < door.ModRevision {
+			writer := t.histories[doorKey]
+			writer.holding = now
+			t.histories[doorKey] = writer
 		}
 	}
+
 	delete(t.histories, key)
 }
 
@@ -82,7 +95,7 @@ func (t *timeline) replace(before, after map[string]*mvccpb.KeyValue, now time.T
 
 	for key, old := range before {
 		if after[key] == nil {
-			t.delete(old, 0, after, moment{at: now})
+			t.delete(old, 0 /* unknown revision */, after, moment{at: now})
 		}
 	}
 }

@@ -22,59 +22,71 @@ const frameInterval = time.Second
 
 // Run shows the locks and jobs that pattern selects until the user quits. See [state.Select].
 func Run(settings *connect.Settings, pattern string) error {
-	c, err := settings.Connect(context.Background(), connect.ReadTTL)
+	conn, err := settings.Connect(context.Background(), connect.ReadTTL)
 	if err != nil {
 		return err
 	}
-	defer c.Close()
-	selection, err := state.Select(context.Background(), c, pattern)
+	defer conn.Close()
+
+	selection, err := state.Select(context.Background(), conn, pattern)
 	if err != nil {
-		return c.Explain(err)
+		return conn.Explain(err)
 	}
-	signals := make(chan os.Signal, 16)
+
+	// Catch signals before opening the screen, so that they can't leave it in full-screen mode.
+	signals := make(chan os.Signal, 16) // room for a burst; the exact size isn't critical
 	signal.Notify(signals, unix.SIGINT, unix.SIGTERM, unix.SIGHUP, unix.SIGQUIT, unix.SIGTSTP, unix.SIGWINCH)
 	defer signal.Stop(signals)
-	s, err := terminal.OpenScreen()
+
+	screen, err := terminal.OpenScreen()
 	if err != nil {
 		return err
 	}
 	defer func() {
-		if s != nil { // nil if the terminal went away while the process was suspended
-			s.Close()
+		if screen != nil { // nil if the terminal went away while the process was suspended
+			screen.Close()
 		}
 	}()
 
-	m := startMonitor(c, selection)
-	defer m.stop()
-	var v view
-	var keyboard keyboard
+	monitor := startMonitor(conn, selection)
+	defer monitor.stop()
+
 	ticks := time.NewTicker(frameInterval)
 	defer ticks.Stop()
+
+	var view view
+	var keyboard keyboard
 	for {
-		width, height := s.Size()
-		if err := s.Write(m.frame(&v, width, height)); err != nil {
+		width, height := screen.Size()
+		frame := monitor.frame(&view, width, height)
+		if err := screen.Write(frame); err != nil {
 			return err
 		}
-		var err error
+
+		// Wait for a reason to redraw or to exit.
 		select {
 		case <-ticks.C:
-		case <-m.updated:
-		case err = <-m.failed:
-		case typed := <-s.Typed:
-			for _, a := range keyboard.decode(typed, time.Now()) {
+		case <-monitor.updated:
+		case err := <-monitor.failed:
+			return conn.Explain(err)
+
+		case typed := <-screen.Typed:
+			actions := keyboard.decode(typed, time.Now())
+			for _, a := range actions {
 				if a == quit {
 					return nil
 				}
-				v.scroll(a)
+				view.scroll(a)
 			}
+
 		case sig := <-signals:
 			if sig == unix.SIGINT { // Ctrl-C quits, like q
 				return nil
 			}
-			s, err = handleSignal(s, sig)
-		}
-		if err != nil {
-			return c.Explain(err)
+			screen, err = handleSignal(screen, sig)
+			if err != nil {
+				return conn.Explain(err)
+			}
 		}
 	}
 }

@@ -14,9 +14,10 @@ import (
 // After a character is written to the last column, the cursor stays on it, and either erase
 // sequence would remove it. A frame therefore erases before it writes, never after.
 const (
-	home       = "\x1b[H"
-	eraseRight = "\x1b[K"
-	eraseBelow = "\x1b[J"
+	home         = "\x1b[H"
+	moveToColumn = "\x1b[%dG"
+	eraseRight   = "\x1b[K"
+	eraseBelow   = "\x1b[J"
 )
 
 // A view draws rows and scrolls through them. It is not safe for concurrent use.
@@ -42,16 +43,24 @@ type view struct {
 // setRows replaces the rows. Every reader, slot and partition counts as held; the keys by which
 // replicas announce themselves and keys without a lease don't.
 func (v *view) setRows(rows []*row) {
-	var held, waiting, stuck int
+	v.loaded = true
+	v.folded = rows
+	v.rows = nil // makes putTroubleFirst order them again
+
+	// A detached lock needs no keepalives, so its holder can't be unresponsive.
 	v.allLeases = slices.DeleteFunc(leasesOf(rows), keys.IsDetached)
+
+	var held, waiting, stuck int
 	for _, r := range rows {
-		if waiting += len(r.waiters); r.kind == blocked {
+		waiting += len(r.waiters)
+		if r.kind == blocked {
 			stuck++
 		} else {
 			held += len(r.holders)
 		}
 	}
-	v.loaded, v.folded, v.rows, v.totals = true, rows, nil, fmt.Sprintf("%d held, %d waiting", held, waiting)
+
+	v.totals = fmt.Sprintf("%d held, %d waiting", held, waiting)
 	if stuck > 0 {
 		v.totals += fmt.Sprintf(", %d blocked", stuck)
 	}
@@ -60,24 +69,23 @@ func (v *view) setRows(rows []*row) {
 // putTroubleFirst orders the rows so that those with an unresponsive holder come first, followed by
 // failing jobs, and counts both kinds.
 func (v *view) putTroubleFirst() {
-	var ids []int64
-	for id, l := range v.lifetimes {
-		if _, inUse := slices.BinarySearch(v.allLeases, id); inUse && l.Unresponsive() {
-			ids = append(ids, id)
-		}
+	leases := v.unresponsiveLeases()
+	if v.rows != nil && slices.Equal(leases, v.unresponsive) {
+		return // neither the rows nor their health have changed
 	}
-	if slices.Sort(ids); v.rows != nil && slices.Equal(ids, v.unresponsive) {
-		return
-	}
+	v.unresponsive = leases
+
+	isUnresponsive := func(c client) bool { return v.lifetimes[c.lease].Unresponsive() }
 	var unresponsive, failing, rest []*row
-	failures := 0
+	failures := 0 // includes the failing jobs that are sorted as unresponsive
 	for _, r := range v.folded {
 		isFailing := !r.job.FailingSince.IsZero()
 		if isFailing {
 			failures++
 		}
+
 		switch {
-		case len(ids) > 0 && slices.ContainsFunc(r.leaseOwners(), func(c client) bool { return v.lifetimes[c.lease].Unresponsive() }):
+		case len(leases) > 0 && slices.ContainsFunc(r.leaseOwners(), isUnresponsive):
 			unresponsive = append(unresponsive, r)
 		case isFailing:
 			failing = append(failing, r)
@@ -85,6 +93,8 @@ func (v *view) putTroubleFirst() {
 			rest = append(rest, r)
 		}
 	}
+	v.rows = slices.Concat(unresponsive, failing, rest)
+
 	var counts []string
 	if len(unresponsive) > 0 {
 		counts = append(counts, fmt.Sprintf("%d unresponsive", len(unresponsive)))
@@ -92,7 +102,21 @@ func (v *view) putTroubleFirst() {
 	if failures > 0 {
 		counts = append(counts, fmt.Sprintf("%d failing", failures))
 	}
-	v.rows, v.trouble, v.unresponsive = slices.Concat(unresponsive, failing, rest), strings.Join(counts, ", "), ids
+	v.trouble = strings.Join(counts, ", ")
+}
+
+// unresponsiveLeases returns the sorted leases that still belong to a row and whose keepalive is
+// overdue.
+func (v *view) unresponsiveLeases() []int64 {
+	var ids []int64
+	for id, lifetime := range v.lifetimes {
+		_, inUse := slices.BinarySearch(v.allLeases, id)
+		if inUse && lifetime.Unresponsive() {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	return ids
 }
 
 // scroll moves the rows, but not past either end.
@@ -111,10 +135,17 @@ func (v *view) scroll(a action) {
 	case toEnd:
 		v.first = len(v.rows)
 	}
-	v.first = max(0, min(v.first, len(v.rows)-v.height))
+
+	lastPage := len(v.rows) - v.height // negative if the rows don't fill the screen
+	v.first = min(v.first, lastPage)
+	v.first = max(v.first, 0)
 }
 
-func (v *view) visible() []*row { return v.rows[v.first:min(len(v.rows), v.first+v.height)] }
+// visible returns the rows that are on the screen.
+func (v *view) visible() []*row {
+	end := min(len(v.rows), v.first+v.height)
+	return v.rows[v.first:end]
+}
 
 // visibleLeases returns the sorted leases of the rows in the last frame. It includes unresponsive
 // holders that are off the screen, because the status line counts them.
@@ -137,69 +168,106 @@ func leasesOf(rows []*row) (ids []int64) {
 
 // frame returns the output that redraws a terminal of the given size.
 func (v *view) frame(width, height int, now time.Time) string {
+	const headerLines = 2 // the status line and the titles
+
 	v.putTroubleFirst()
-	v.height = max(1, height-2)
-	v.scroll(none)
+	v.height = max(1, height-headerLines)
+	v.scroll(none) // stay in range if the rows or the height have changed
+
 	lines := v.lines(now)
 	layout := newLayout(lines, width)
 	out := []string{eraseRight + v.status(width, now), layout.draw(titles)}
-	for _, l := range lines {
-		out = append(out, layout.draw(l))
+	for _, cells := range lines {
+		out = append(out, layout.draw(cells))
 	}
+
 	if len(out) < height {
-		out = append(out, eraseBelow)
+		out = append(out, eraseBelow) // the previous frame may have been longer
+	} else {
+		out = out[:height] // a tiny terminal has no room for the header and a row
 	}
-	return home + strings.Join(out[:min(len(out), height)], "\r\n")
+	return home + strings.Join(out, "\r\n")
 }
 
 // lines returns the visible rows. Lines that no row needs go to the slots of semaphores.
 func (v *view) lines(now time.Time) (lines []line) {
+	bySlot := func(a, b client) int { return cmp.Compare(a.slot, b.slot) }
+
 	spare := v.height - len(v.rows)
 	for _, r := range v.visible() {
 		expanded := r.kind == semaphore && len(r.holders) <= spare
 		lines = append(lines, r.line(v.lifetimes, expanded, now))
-		if expanded {
-			spare -= len(r.holders)
-			bySlot := func(a, b client) int { return cmp.Compare(a.slot, b.slot) }
-			for _, c := range slices.SortedFunc(slices.Values(r.holders), bySlot) {
-				lines = append(lines, slotLine(c, v.lifetimes, now))
-			}
+		if !expanded {
+			continue
+		}
+
+		spare -= len(r.holders)
+		for _, holder := range slices.SortedFunc(slices.Values(r.holders), bySlot) {
+			lines = append(lines, slotLine(holder, v.lifetimes, now))
 		}
 	}
 	return lines
 }
 
-// status returns the status line. It omits the parts that don't fit, so that no number is cut.
+// status returns the status line.
 func (v *view) status(width int, now time.Time) string {
-	text := now.Format(time.TimeOnly)
-	add := func(part string) {
-		if show.Width(text)+gutter+show.Width(part) <= width {
-			text += strings.Repeat(" ", gutter) + part
-		}
-	}
+	status := statusLine{text: now.Format(time.TimeOnly), width: width}
 	switch {
 	case !v.loaded:
-		add("loading")
+		status.add("loading")
+
 	case v.stale != "":
-		text = "STALE"
-		if age := " for " + show.Duration(max(0, now.Sub(v.confirmed))); len(text+age) <= width {
-			text += age
+		// The warning replaces the clock, so that it shows on the narrowest screen.
+		age := max(0, now.Sub(v.confirmed))
+		status.text = "STALE for " + show.Duration(age)
+		if len(status.text) > width {
+			status.text = "STALE"
 		}
-		add(v.totals)
-		if room := width - show.Width(text) - gutter; show.Width(v.stale) <= room {
-			add(v.stale)
-		} else if room > minName {
-			add(show.PrefixWithin(v.stale, room-1) + show.Ellipsis)
-		}
+		status.add(v.totals)
+		status.addTruncated(v.stale)
+
 	default:
-		add(v.totals)
+		status.add(v.totals)
 		if v.trouble != "" {
-			add(v.trouble)
+			status.add(v.trouble)
 		}
 	}
+
 	if len(v.rows) > v.height {
-		add(fmt.Sprintf("rows %d-%d of %d", v.first+1, v.first+len(v.visible()), len(v.rows)))
+		last := v.first + len(v.visible())
+		status.add(fmt.Sprintf("rows %d-%d of %d", v.first+1, last, len(v.rows)))
 	}
-	add("q: quit")
-	return show.PrefixWithin(text, width)
+	status.add("q: quit")
+	return show.PrefixWithin(status.text, width) // even the first part may be too wide
+}
+
+// A statusLine joins the parts of the status line that fit into the width of the screen.
+type statusLine struct {
+	text  string
+	width int
+}
+
+// room returns how many terminal columns are left for another part.
+func (s *statusLine) room() int { return s.width - show.Width(s.text) - gutter }
+
+// add appends part only if all of it fits, so that no number is cut.
+func (s *statusLine) add(part string) {
+	if show.Width(part) <= s.room() {
+		s.text += strings.Repeat(" ", gutter) + part
+	}
+}
+
+// addTruncated appends as much of part as fits, unless that is too little to be useful.
+func (s *statusLine) addTruncated(part string) {
+	const minUseful = 10 // terminal columns; the exact value isn't critical
+
+	if show.Width(part) <= s.room() {
+		s.add(part)
+		return
+	}
+
+	room := s.room() - 1 // the ellipsis takes one column
+	if room >= minUseful {
+		s.add(show.PrefixWithin(part, room) + show.Ellipsis)
+	}
 }
