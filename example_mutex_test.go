@@ -24,6 +24,7 @@ func underMutex(ctx context.Context, etcd *clientv3.Client, name string, work fu
 		return err
 	}
 	defer session.Close() // releases the Mutex
+
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		<-session.Done() // the lease expired, or session.Close was called

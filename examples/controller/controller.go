@@ -17,12 +17,14 @@ import (
 func Run(ctx context.Context, client locker.Client, replica string, config *rest.Config, options manager.Options, setup func(manager.Manager) error) error {
 	options.Controller.SkipNameValidation = new(true) // every term registers the same names
 	options.NewCache = newCache                       // lets Start return during the first cache sync
+
 	return client.Lead(ctx, "controller", replica, func(ctx context.Context, _ int64) error {
 		options.BaseContext = func() context.Context { return ctx } // cancels all runnables together
 		mgr, err := manager.New(config, options)
 		if err != nil {
 			return err
 		}
+
 		if err := setup(mgr); err != nil {
 			return err
 		}
@@ -42,6 +44,7 @@ func newCache(config *rest.Config, options cache.Options) (cache.Cache, error) {
 	return cancelableCache{c}, nil
 }
 
+// A cancelableCache lets a manager stop before the cache has synced; see [newCache].
 type cancelableCache struct{ cache.Cache }
 
 // WaitForCacheSync also reports true if ctx was canceled, so that the manager can shut down.

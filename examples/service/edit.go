@@ -57,6 +57,7 @@ func acquireDetached(ctx context.Context, client locker.Client, name, user strin
 		return 0, false, report.Err // nil if the lock is already held
 	}
 	defer report.Unlock() // in case Detach rejects the TTL; does nothing once the lock is detached
+
 	token, err = report.Detach(ctx, ttl)
 	return token, err == nil, err
 }

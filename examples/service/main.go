@@ -50,13 +50,16 @@ func main() {
 	}
 }
 
+// run serves the shop on address until it fails or the process receives a shutdown signal.
 func run(s *shop, address, schedule string) error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
 		return err
 	}
 	s.log.Info("listening", "address", listener.Addr().String())
+
 	return s.serve(ctx, listener, schedule, prometheus.NewRegistry())
 }

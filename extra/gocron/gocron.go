@@ -50,6 +50,7 @@ func NewElector(client locker.Client, name, value string) gocron.Elector {
 	return elector{NewLeader(client, name, value)}
 }
 
+// A leader holds one lock for all of a scheduler's jobs, for as long as it has a reason to.
 type leader struct {
 	client      locker.Client
 	name, value string
@@ -99,6 +100,7 @@ type run struct{ leader *leader }
 
 func (r *run) Unlock(context.Context) error { return r.leader.removeReason(r) }
 
+// An elector adapts a leader to [gocron.Elector].
 type elector struct{ gocron.Locker }
 
 // IsLeader returns nil if this replica is the leader. gocron won't report when the run finishes, so
@@ -127,6 +129,7 @@ func (e elector) IsLeader(ctx context.Context) error {
 // [gocron.WithName] to give them distinct names.
 func NewLocker(client locker.Client, value string) gocron.Locker { return jobLocker{client, value} }
 
+// A jobLocker acquires a lock with the job's name for each run.
 type jobLocker struct {
 	client locker.Client
 	value  string
@@ -137,10 +140,13 @@ func (l jobLocker) Lock(_ context.Context, job string) (gocron.Lock, error) {
 	return jobLock{report}, err
 }
 
+// A jobLock adapts a [locker.Report] to [gocron.Lock].
 type jobLock struct{ locker.Report }
 
 func (l jobLock) Unlock(context.Context) error { return l.Report.Unlock() }
 
+// tryLock acquires a lock without waiting. If the lock is already held, it returns [ErrElsewhere],
+// because gocron skips a run only on an error.
 func tryLock(client locker.Client, name, value string) (locker.Report, error) {
 	report := client.Lock(name, value, nil)
 	switch {

@@ -22,9 +22,7 @@ type Metrics struct {
 	holds   *prometheus.HistogramVec
 }
 
-// kinds lists the event kinds. The first event for a lock label initializes all of that label's
-// counters to 0, because an alert on increase() misses the first event of a counter that starts at
-// 1.
+// kinds lists the event kinds.
 var kinds = []locker.EventKind{locker.Acquired, locker.Released, locker.Lost, locker.Refused}
 
 // New returns the [Metrics] for one client. The client argument becomes the "client" label, and
@@ -57,7 +55,8 @@ func New(client string, labelOf func(lock string) string) *Metrics {
 	return m
 }
 
-// initCounters initializes the event counters for a lock label.
+// initCounters creates any missing event counters for a lock label with the value 0, because an
+// alert on increase() misses the first event of a counter that starts at 1.
 func (m *Metrics) initCounters(lock string) {
 	for _, kind := range kinds {
 		m.events.WithLabelValues(lock, kind.String())
@@ -79,10 +78,11 @@ func (m *Metrics) Observe(e locker.Event) {
 	lock := labelValue(m.labelOf(e.Name))
 	m.initCounters(lock)
 	m.events.WithLabelValues(lock, e.Kind.String()).Inc()
+
 	switch e.Kind {
-	case locker.Acquired:
+	case locker.Acquired: // Elapsed is the wait time
 		m.waits.WithLabelValues(lock).Observe(e.Elapsed.Seconds())
-	case locker.Released, locker.Lost:
+	case locker.Released, locker.Lost: // Elapsed is the hold time
 		m.holds.WithLabelValues(lock).Observe(e.Elapsed.Seconds())
 	}
 }
@@ -96,6 +96,7 @@ func (m *Metrics) Observe(e locker.Event) {
 //	registry.Unregister(metrics.Collector(client))
 func (m *Metrics) Collector(client locker.Client) prometheus.Collector { return collector{m, client} }
 
+// A collector exports the recorded events together with a client's current [locker.Stats].
 type collector struct {
 	*Metrics
 	client locker.Client
@@ -108,12 +109,14 @@ type statsMetric struct {
 	value      float64
 }
 
+// statsMetrics converts s to metrics. Only their values depend on s.
 func statsMetrics(s locker.Stats) []statsMetric {
 	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
 	healthy := 0.0
 	if s.Err == nil {
 		healthy = 1
 	}
+
 	return []statsMetric{
 		{"locker_healthy", "Whether the client can currently acquire locks (1) or not (0).", gauge, healthy},
 		{"locker_remaining_seconds", "Time until the client would lose its locks if etcd stopped responding now.", gauge, s.Remaining.Seconds()},

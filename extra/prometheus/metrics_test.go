@@ -137,6 +137,7 @@ func ExampleMetrics_Collector() {
 		}
 		return client
 	}
+
 	client := connect()
 	registry.MustRegister(metrics.Collector(client))
 
