@@ -37,7 +37,13 @@ var ErrElsewhere = errors.New("lockergocron: another replica runs the job")
 // If two schedulers use the same client at the same time, they must either share one Locker or use
 // different names.
 func NewLeader(client locker.Client, name, value string) gocron.Locker {
-	return &leader{client: client, name: name, value: value, mutex: make(chan struct{}, 1), reasons: map[any]bool{}}
+	return &leader{
+		client:  client,
+		name:    name,
+		value:   value,
+		mutex:   make(chan struct{}, 1),
+		reasons: map[any]bool{},
+	}
 }
 
 // NewElector returns an Elector for [gocron.WithDistributedElector]. It works like [NewLeader],
@@ -47,7 +53,7 @@ func NewLeader(client locker.Client, name, value string) gocron.Locker {
 //
 // Deprecated: Use [NewLeader], which keeps the lock until running jobs have finished.
 func NewElector(client locker.Client, name, value string) gocron.Elector {
-	return elector{NewLeader(client, name, value)}
+	return elector{Locker: NewLeader(client, name, value)}
 }
 
 // A leader holds one lock for all of a scheduler's jobs, for as long as it has a reason to.
@@ -70,17 +76,25 @@ func (l *leader) Lock(ctx context.Context, _ string) (gocron.Lock, error) {
 		return nil, ctx.Err()
 	}
 	defer func() { <-l.mutex }()
+
 	if !l.report.Held() {
 		var err error
-		if l.report, err = tryLock(l.client, l.name, l.value); err != nil {
+		l.report, err = tryLock(l.client, l.name, l.value)
+		if err != nil {
 			return nil, err
 		}
 	}
-	if job := ctx.Done(); !l.reasons[job] {
+
+	// Keep leading between the job's runs, so that no other replica repeats a tick. The Done
+	// channel identifies the job.
+	job := ctx.Done()
+	if !l.reasons[job] {
 		l.reasons[job] = true
 		context.AfterFunc(ctx, func() { l.removeReason(job) })
 	}
-	r := &run{l}
+
+	// The run is a separate reason, because it can continue after the job's context is canceled.
+	r := &run{leader: l}
 	l.reasons[r] = true
 	return r, nil
 }
@@ -89,7 +103,9 @@ func (l *leader) Lock(ctx context.Context, _ string) (gocron.Lock, error) {
 func (l *leader) removeReason(reason any) error {
 	l.mutex <- struct{}{}
 	defer func() { <-l.mutex }()
-	if delete(l.reasons, reason); len(l.reasons) > 0 {
+
+	delete(l.reasons, reason)
+	if len(l.reasons) > 0 {
 		return nil
 	}
 	return l.report.Unlock() // if etcd is unresponsive, the release continues in the background
@@ -127,7 +143,9 @@ func (e elector) IsLeader(ctx context.Context) error {
 // The lock is named after the job, and by default gocron names a job after its function. Two jobs
 // that use the same function therefore share a lock, and one of them may be skipped. Use
 // [gocron.WithName] to give them distinct names.
-func NewLocker(client locker.Client, value string) gocron.Locker { return jobLocker{client, value} }
+func NewLocker(client locker.Client, value string) gocron.Locker {
+	return jobLocker{client: client, value: value}
+}
 
 // A jobLocker acquires a lock with the job's name for each run.
 type jobLocker struct {
@@ -137,7 +155,7 @@ type jobLocker struct {
 
 func (l jobLocker) Lock(_ context.Context, job string) (gocron.Lock, error) {
 	report, err := tryLock(l.client, job, l.value)
-	return jobLock{report}, err
+	return jobLock{Report: report}, err
 }
 
 // A jobLock adapts a [locker.Report] to [gocron.Lock].

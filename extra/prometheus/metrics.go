@@ -36,23 +36,40 @@ var kinds = []locker.EventKind{locker.Acquired, locker.Released, locker.Lost, lo
 // [strconv.Quote], as in "orders/\xff".
 func New(client string, labelOf func(lock string) string) *Metrics {
 	labels := prometheus.Labels{"client": labelValue(client)}
-	histogram := func(name, help string) *prometheus.HistogramVec {
-		buckets := prometheus.ExponentialBuckets(0.001, 4, 12) // 1 ms to 70 minutes
-		return prometheus.NewHistogramVec(prometheus.HistogramOpts{Name: name, Help: help, ConstLabels: labels, Buckets: buckets}, []string{"lock"})
-	}
+
+	events := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "locker_events_total",
+		Help: "Total number of lock events: acquired, released, lost, " +
+			"or refused (a call that did not acquire its lock).",
+		ConstLabels: labels,
+	}, []string{"lock", "event"})
+	waits := newHistogram(labels, "locker_wait_seconds",
+		"Time spent waiting for a lock, for calls that acquired it.")
+	holds := newHistogram(labels, "locker_hold_seconds",
+		"Time a lock was held before it was released or lost.")
+
 	m := &Metrics{
-		labels: labels, labelOf: labelOf,
-		events: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "locker_events_total", Help: "Total number of lock events: acquired, released, lost, or refused (a call that did not acquire its lock).", ConstLabels: labels,
-		}, []string{"lock", "event"}),
-		waits: histogram("locker_wait_seconds", "Time spent waiting for a lock, for calls that acquired it."),
-		holds: histogram("locker_hold_seconds", "Time a lock was held before it was released or lost."),
+		labels:  labels,
+		labelOf: labelOf,
+		events:  events,
+		waits:   waits,
+		holds:   holds,
 	}
 	if labelOf == nil {
 		m.labelOf = func(string) string { return "" }
-		m.initCounters("")
+		m.initCounters("") // the only label is known before its first event
 	}
 	return m
+}
+
+// newHistogram returns a histogram of durations in seconds, with a "lock" label.
+func newHistogram(labels prometheus.Labels, name, help string) *prometheus.HistogramVec {
+	return prometheus.NewHistogramVec(prometheus.HistogramOpts{
+		Name:        name,
+		Help:        help,
+		ConstLabels: labels,
+		Buckets:     prometheus.ExponentialBuckets(0.001, 4, 12), // 1 ms to 70 minutes
+	}, []string{"lock"})
 }
 
 // initCounters creates any missing event counters for a lock label with the value 0, because an
@@ -94,7 +111,9 @@ func (m *Metrics) Observe(e locker.Event) {
 // collector before you register the new one, whether or not you reuse m:
 //
 //	registry.Unregister(metrics.Collector(client))
-func (m *Metrics) Collector(client locker.Client) prometheus.Collector { return collector{m, client} }
+func (m *Metrics) Collector(client locker.Client) prometheus.Collector {
+	return collector{Metrics: m, client: client}
+}
 
 // A collector exports the recorded events together with a client's current [locker.Stats].
 type collector struct {
@@ -111,22 +130,67 @@ type statsMetric struct {
 
 // statsMetrics converts s to metrics. Only their values depend on s.
 func statsMetrics(s locker.Stats) []statsMetric {
-	const gauge, counter = prometheus.GaugeValue, prometheus.CounterValue
 	healthy := 0.0
 	if s.Err == nil {
 		healthy = 1
 	}
 
 	return []statsMetric{
-		{"locker_healthy", "Whether the client can currently acquire locks (1) or not (0).", gauge, healthy},
-		{"locker_remaining_seconds", "Time until the client would lose its locks if etcd stopped responding now.", gauge, s.Remaining.Seconds()},
-		{"locker_held", "Number of locks the client currently holds.", gauge, float64(s.Held)},
-		{"locker_waiting", "Number of goroutines currently waiting for a lock.", gauge, float64(s.Waiting)},
-		{"locker_renewal_delay_seconds", "Latency of the most recent lease renewal (keepalive).", gauge, s.RenewalDelay.Seconds()},
-		{"locker_requests_total", "Total number of requests sent to etcd.", counter, float64(s.Requests)},
-		{"locker_hedges_total", "Total number of requests and keepalives that were resent because they were overdue.", counter, float64(s.Hedges)},
-		{"locker_streams_moved_total", "Total number of times the client moved its watches off a stalled or broken stream.", counter, float64(s.StreamsMoved)},
-		{"locker_events_missed_total", "Total number of lock events dropped because the observer fell behind. The event, wait and hold metrics omit them.", counter, float64(s.EventsMissed)},
+		{
+			name:  "locker_healthy",
+			help:  "Whether the client can currently acquire locks (1) or not (0).",
+			kind:  prometheus.GaugeValue,
+			value: healthy,
+		},
+		{
+			name:  "locker_remaining_seconds",
+			help:  "Time until the client would lose its locks if etcd stopped responding now.",
+			kind:  prometheus.GaugeValue,
+			value: s.Remaining.Seconds(),
+		},
+		{
+			name:  "locker_held",
+			help:  "Number of locks the client currently holds.",
+			kind:  prometheus.GaugeValue,
+			value: float64(s.Held),
+		},
+		{
+			name:  "locker_waiting",
+			help:  "Number of goroutines currently waiting for a lock.",
+			kind:  prometheus.GaugeValue,
+			value: float64(s.Waiting),
+		},
+		{
+			name:  "locker_renewal_delay_seconds",
+			help:  "Latency of the most recent lease renewal (keepalive).",
+			kind:  prometheus.GaugeValue,
+			value: s.RenewalDelay.Seconds(),
+		},
+		{
+			name:  "locker_requests_total",
+			help:  "Total number of requests sent to etcd.",
+			kind:  prometheus.CounterValue,
+			value: float64(s.Requests),
+		},
+		{
+			name:  "locker_hedges_total",
+			help:  "Total number of requests and keepalives that were resent because they were overdue.",
+			kind:  prometheus.CounterValue,
+			value: float64(s.Hedges),
+		},
+		{
+			name:  "locker_streams_moved_total",
+			help:  "Total number of times the client moved its watches off a stalled or broken stream.",
+			kind:  prometheus.CounterValue,
+			value: float64(s.StreamsMoved),
+		},
+		{
+			name: "locker_events_missed_total",
+			help: "Total number of lock events dropped because the observer fell behind. " +
+				"The event, wait and hold metrics omit them.",
+			kind:  prometheus.CounterValue,
+			value: float64(s.EventsMissed),
+		},
 	}
 }
 

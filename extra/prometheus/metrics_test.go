@@ -127,7 +127,9 @@ func TestCollector(t *testing.T) {
 // When you replace a client, for example after a configuration change, unregister the old client's
 // collector before you register the new one.
 func ExampleMetrics_Collector() {
-	registry, metrics := prometheus.NewRegistry(), lockerprometheus.New("shop", nil)
+	registry := prometheus.NewRegistry()
+	metrics := lockerprometheus.New("shop", nil)
+
 	connect := func() locker.Client {
 		endpoints := strings.Split(cmp.Or(os.Getenv("LOCKER_ENDPOINTS"), "127.0.0.1:2379"), ",")
 		config := clientv3.Config{Endpoints: endpoints}
