@@ -17,7 +17,9 @@ import (
 
 // underMutex calls work while holding a concurrency.Mutex, as the old version of the service does.
 // The context passed to work is canceled if the Mutex is lost.
-func underMutex(ctx context.Context, etcd *clientv3.Client, name string, work func(ctx context.Context) error) error {
+func underMutex(
+	ctx context.Context, etcd *clientv3.Client, name string, work func(ctx context.Context) error,
+) error {
 	// Use twice the locker client's TTL, so that in an outage the locker lock is lost first.
 	session, err := concurrency.NewSession(etcd, concurrency.WithTTL(30))
 	if err != nil {
@@ -30,7 +32,9 @@ func underMutex(ctx context.Context, etcd *clientv3.Client, name string, work fu
 		<-session.Done() // the lease expired, or session.Close was called
 		cancel()
 	}()
-	if err := concurrency.NewMutex(session, name).Lock(ctx); err != nil {
+
+	mutex := concurrency.NewMutex(session, name)
+	if err := mutex.Lock(ctx); err != nil {
 		return err
 	}
 	return work(ctx)
@@ -46,13 +50,15 @@ func ExampleClient_Do_fromMutex() {
 		log.Fatal(err)
 	}
 	defer etcd.Close()
-	client, err := locker.NewFromClient(context.Background(), etcd, 15, locker.WithPrefix("example/locks/"))
+
+	ctx := context.Background()
+	client, err := locker.NewFromClient(ctx, etcd, 15, locker.WithPrefix("example/locks/"))
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer client.Close()
 
-	err = client.Do(context.Background(), "orders/7", "worker 7", func(ctx context.Context, _ int64) error {
+	err = client.Do(ctx, "orders/7", "worker 7", func(ctx context.Context, _ int64) error {
 		return underMutex(ctx, etcd, "example/orders/7", func(ctx context.Context) error {
 			fmt.Println("holding both locks")
 			return nil

@@ -144,15 +144,19 @@ func TestSample_Share_WorkFails(t *testing.T) {
 			return errDatabase
 		}
 		// Copied from docs/recipes.md and example_test.go:
-		err = client.Share(ctx, "example/share", replica, 1024, func(ctx context.Context, partition int, token int64) error {
+		worker := func(ctx context.Context, partition int, token int64) error {
 			// Keep working until the partition is reassigned or lost.
-			for ctx.Err() == nil && locker.ReportFromContext(ctx, "example/share").Held() {
+			report := locker.ReportFromContext(ctx, "example/share")
+			for ctx.Err() == nil && report.Held() {
 				if err := workOn(ctx, partition, token); err != nil {
 					return err // Share logs the error and retries with backoff
 				}
 			}
 			return nil
-		})
+		}
+
+		const partitions = 1024
+		err = client.Share(ctx, "example/share", replica, partitions, worker)
 		// End of copy.
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Less(t, attempts.Load(), int64(20))
@@ -232,12 +236,17 @@ func TestSample_Messages(t *testing.T) {
 			return client.Do(ctx, "example/messages/"+m.id, "replica 3", func(ctx context.Context, _ int64) error {
 				marker := "example/processed/" + m.id
 				resp, err := etcd.Get(ctx, marker)
-				if err != nil || resp.Count > 0 {
-					return err // nil for a duplicate
+				if err != nil {
+					return err
 				}
+				if resp.Count > 0 {
+					return nil // a duplicate
+				}
+
 				if err := process(ctx, m); err != nil {
 					return err
 				}
+
 				// The work is done, so record it even after a lost lock or during a shutdown.
 				ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 				defer cancel()
@@ -266,6 +275,7 @@ func TestSample_Messages(t *testing.T) {
 // millisecond than the sequence number can count.
 func TestSample_UniqueIDs(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		const nodeBits, sequenceBits = 10, 12
 		epoch := time.Now()
 		var previous int64
 		for range 2 {
@@ -278,15 +288,25 @@ func TestSample_UniqueIDs(t *testing.T) {
 			newID := func() (int64, error) {
 				mu.Lock()
 				defer mu.Unlock()
-				last = max(last+1, time.Since(epoch).Milliseconds()<<12)
-				timestamp, sequence := last>>12, last&(1<<12-1)
+
+				// If a millisecond runs out of sequence numbers, last+1 carries into the timestamp.
+				now := time.Since(epoch).Milliseconds()
+				last = max(last+1, now<<sequenceBits)
+				timestamp := last >> sequenceBits
+				sequence := last & (1<<sequenceBits - 1)
+
 				// The next owner of this node ID starts from its clock, so use only a timestamp
 				// that has been reached while the slot is held.
-				time.Sleep(time.Until(epoch.Add(time.Duration(timestamp) * time.Millisecond)))
+				validFrom := epoch.Add(time.Duration(timestamp) * time.Millisecond)
+				time.Sleep(time.Until(validFrom))
 				if !node.Held() {
 					return 0, node.Cause()
 				}
-				return timestamp<<22 | int64(node.Slot)<<12 | sequence, nil
+
+				id := timestamp << (nodeBits + sequenceBits)
+				id |= int64(node.Slot) << sequenceBits
+				id |= sequence
+				return id, nil
 			}
 			// End of copy.
 			for range 3 << 12 {

@@ -14,7 +14,14 @@ import (
 // Run runs a manager whenever this replica is the leader, and blocks until ctx is canceled or the
 // manager fails. A manager can't be restarted, so each term gets a new one, and Run calls setup to
 // add the controllers to it. Leave options.LeaderElection off.
-func Run(ctx context.Context, client locker.Client, replica string, config *rest.Config, options manager.Options, setup func(manager.Manager) error) error {
+func Run(
+	ctx context.Context,
+	client locker.Client,
+	replica string,
+	config *rest.Config,
+	options manager.Options,
+	setup func(manager.Manager) error,
+) error {
 	options.Controller.SkipNameValidation = new(true) // every term registers the same names
 	options.NewCache = newCache                       // lets Start return during the first cache sync
 
@@ -41,7 +48,7 @@ func newCache(config *rest.Config, options cache.Options) (cache.Cache, error) {
 	if err != nil {
 		return nil, err
 	}
-	return cancelableCache{c}, nil
+	return cancelableCache{Cache: c}, nil
 }
 
 // A cancelableCache lets a manager stop before the cache has synced; see [newCache].

@@ -27,31 +27,42 @@ var (
 // it survives this replica and any replica can extend or release it. It is the same lock that ship
 // acquires, so an order can't be shipped while someone is editing it.
 func (s *shop) beginEdit(w http.ResponseWriter, r *http.Request) {
-	ctx, name, user := r.Context(), "orders/"+r.PathValue("id"), r.Header.Get(userHeader)
+	user := r.Header.Get(userHeader)
 	if user == "" {
 		http.Error(w, "missing header "+userHeader, http.StatusBadRequest)
 		return
 	}
+
+	ctx := r.Context()
+	name := orderLock(r.PathValue("id"))
 	token, ok, err := acquireDetached(ctx, s.locks, name, user, editTTL)
+
 	switch {
 	case errors.Is(err, locker.ErrInvalidName), errors.Is(err, locker.ErrInvalidValue):
 		http.Error(w, err.Error(), http.StatusBadRequest)
 	case err != nil:
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 	case !ok:
-		who := "someone else" // if the holder has just left, or etcd has stopped responding
-		if holder, err := s.locks.Holder(ctx, name); err == nil {
-			who = holder.Value
-		}
-		http.Error(w, "the order is locked by "+who, http.StatusConflict)
+		http.Error(w, "the order is locked by "+s.describeHolder(ctx, name), http.StatusConflict)
 	default:
 		w.WriteHeader(http.StatusCreated)
 		fmt.Fprintln(w, token)
 	}
 }
 
+// describeHolder names the holder of a lock for an error message.
+func (s *shop) describeHolder(ctx context.Context, name string) string {
+	holder, err := s.locks.Holder(ctx, name)
+	if err != nil {
+		return "someone else" // the holder has just left, or etcd has stopped responding
+	}
+	return holder.Value
+}
+
 // acquireDetached acquires a lock that expires after ttl. ok is false if the lock is already held.
-func acquireDetached(ctx context.Context, client locker.Client, name, user string, ttl time.Duration) (token int64, ok bool, err error) {
+func acquireDetached(
+	ctx context.Context, client locker.Client, name, user string, ttl time.Duration,
+) (token int64, ok bool, err error) {
 	report := client.TryLock(ctx, name, user)
 	if report.Msg != locker.Success {
 		return 0, false, report.Err // nil if the lock is already held
@@ -65,18 +76,24 @@ func acquireDetached(ctx context.Context, client locker.Client, name, user strin
 // extendEdit restarts the TTL of an edit lock.
 func (s *shop) extendEdit(w http.ResponseWriter, r *http.Request) {
 	name, token, err := s.callersLock(r)
-	if err == nil {
-		_, err = s.locks.Extend(r.Context(), name, token)
+	if err != nil {
+		respondToEditor(w, err)
+		return
 	}
+
+	_, err = s.locks.Extend(r.Context(), name, token)
 	respondToEditor(w, err)
 }
 
 // endEdit releases an edit lock.
 func (s *shop) endEdit(w http.ResponseWriter, r *http.Request) {
 	name, token, err := s.callersLock(r)
-	if err == nil {
-		err = s.locks.Release(r.Context(), name, token)
+	if err != nil {
+		respondToEditor(w, err)
+		return
 	}
+
+	err = s.locks.Release(r.Context(), name, token)
 	respondToEditor(w, err)
 }
 
@@ -84,20 +101,25 @@ func (s *shop) endEdit(w http.ResponseWriter, r *http.Request) {
 // owns them. Tokens are easy to guess, so knowing one proves nothing. The check doesn't race with
 // a later Extend or Release, because a new holder always has a new token.
 func (s *shop) callersLock(r *http.Request) (name string, token int64, err error) {
-	name, user := "orders/"+r.PathValue("id"), r.Header.Get(userHeader)
+	user := r.Header.Get(userHeader)
 	if user == "" {
 		return "", 0, fmt.Errorf("%w: missing header %s", errBadRequest, userHeader)
 	}
-	if token, err = strconv.ParseInt(r.PathValue("token"), 10, 64); err != nil || token <= 0 {
+
+	token, err = strconv.ParseInt(r.PathValue("token"), 10, 64)
+	if err != nil || token <= 0 {
 		return "", 0, fmt.Errorf("%w: the token must be a positive integer", errBadRequest)
 	}
-	switch holder, err := s.locks.Holder(r.Context(), name); {
+
+	name = orderLock(r.PathValue("id"))
+	holder, err := s.locks.Holder(r.Context(), name)
+	switch {
 	case errors.As(err, new(locker.LockNotFound)):
-		return "", 0, locker.ErrLost
+		return "", 0, locker.ErrLost // the lock has expired or was released
 	case err != nil:
 		return "", 0, err
 	case holder.Token != token:
-		return "", 0, locker.ErrLost
+		return "", 0, locker.ErrLost // the token is not from the current acquisition
 	case holder.Value != user:
 		return "", 0, errNotOwner
 	}

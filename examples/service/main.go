@@ -16,14 +16,18 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/prometheus/client_golang/prometheus"
+	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
+// loginTimeout limits the first login to etcd.
+const loginTimeout = 5 * time.Second
+
 func main() {
-	host, _ := os.Hostname()
-	etcd := flag.String("etcd", "127.0.0.1:2379", "comma-separated etcd `endpoints`")
-	authorities := flag.String("cacert", "", "CA certificate `file` for verifying etcd")
-	cert := flag.String("cert", "", "client certificate `file` for mutual TLS")
-	key := flag.String("key", "", "private key `file` for the client certificate")
+	host, _ := os.Hostname() // only the default for -replica
+	endpoints := flag.String("etcd", "127.0.0.1:2379", "comma-separated etcd `endpoints`")
+	caFile := flag.String("cacert", "", "CA certificate `file` for verifying etcd")
+	certFile := flag.String("cert", "", "client certificate `file` for mutual TLS")
+	keyFile := flag.String("key", "", "private key `file` for the client certificate")
 	address := flag.String("listen", "127.0.0.1:8080", "`address` to serve the HTTP API on")
 	replica := flag.String("replica", host, "`name` of this replica")
 	schedule := flag.String("schedule", "*/5 * * * *", "cron `expression` for the report job")
@@ -31,23 +35,39 @@ func main() {
 	flag.Parse()
 
 	log := slog.New(slog.NewJSONHandler(os.Stdout, nil)).With("replica", *replica)
-	config := locker.Config(strings.Split(*etcd, ","), 5*time.Second)
-	err := locker.UseCertificates(&config, *authorities, *cert, *key)
-	if user := os.Getenv("ETCD_USER"); err == nil && user != "" {
-		// UsePassword rereads the file when the password is rotated. With a fixed password, the
-		// service would exit a minute after etcd started rejecting its requests.
-		err = locker.UsePassword(&config, user, func(context.Context) (string, error) {
-			text, err := os.ReadFile(os.Getenv("ETCD_PASSWORD_FILE"))
-			return strings.TrimSpace(string(text)), err
-		})
-	}
-	if err == nil {
-		err = run(&shop{replica: *replica, log: log, config: config, ttl: *ttl}, *address, *schedule)
-	}
-	if err != nil {
+	fatal := func(err error) {
 		log.Error("service failed", "cause", err)
 		os.Exit(1)
 	}
+
+	config := locker.Config(strings.Split(*endpoints, ","), loginTimeout)
+	if err := useCredentials(&config, *caFile, *certFile, *keyFile); err != nil {
+		fatal(err)
+	}
+
+	s := &shop{replica: *replica, log: log, config: config, ttl: *ttl}
+	if err := run(s, *address, *schedule); err != nil {
+		fatal(err)
+	}
+}
+
+// useCredentials adds the given TLS files to config, and a password if ETCD_USER is set.
+func useCredentials(config *clientv3.Config, caFile, certFile, keyFile string) error {
+	if err := locker.UseCertificates(config, caFile, certFile, keyFile); err != nil {
+		return err
+	}
+
+	user := os.Getenv("ETCD_USER")
+	if user == "" {
+		return nil
+	}
+
+	// UsePassword rereads the file when the password is rotated. With a fixed password, the
+	// service would exit a minute after etcd started rejecting its requests.
+	return locker.UsePassword(config, user, func(context.Context) (string, error) {
+		text, err := os.ReadFile(os.Getenv("ETCD_PASSWORD_FILE"))
+		return strings.TrimSpace(string(text)), err
+	})
 }
 
 // run serves the shop on address until it fails or the process receives a shutdown signal.
