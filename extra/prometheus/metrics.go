@@ -194,14 +194,14 @@ func statsMetrics(s locker.Stats) []statsMetric {
 	}
 }
 
-func (c collector) desc(f statsMetric) *prometheus.Desc {
-	return prometheus.NewDesc(f.name, f.help, nil, c.labels)
+func (c collector) desc(metric statsMetric) *prometheus.Desc {
+	return prometheus.NewDesc(metric.name, metric.help, nil, c.labels)
 }
 
 // Describe implements [prometheus.Collector].
 func (c collector) Describe(ch chan<- *prometheus.Desc) {
-	for _, f := range statsMetrics(locker.Stats{}) {
-		ch <- c.desc(f)
+	for _, metric := range statsMetrics(locker.Stats{}) {
+		ch <- c.desc(metric)
 	}
 	for _, m := range []prometheus.Collector{c.events, c.waits, c.holds} {
 		m.Describe(ch)
@@ -210,8 +210,8 @@ func (c collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements [prometheus.Collector]. It sends no requests to etcd.
 func (c collector) Collect(ch chan<- prometheus.Metric) {
-	for _, f := range statsMetrics(c.client.Stats()) {
-		ch <- prometheus.MustNewConstMetric(c.desc(f), f.kind, f.value)
+	for _, metric := range statsMetrics(c.client.Stats()) {
+		ch <- prometheus.MustNewConstMetric(c.desc(metric), metric.kind, metric.value)
 	}
 	for _, m := range []prometheus.Collector{c.events, c.waits, c.holds} {
 		m.Collect(ch)
