@@ -7,11 +7,11 @@ import "time"
 // For a round trip or two after a holder has released the lock, the client doesn't know whether
 // someone else has it. The Obstacle is then a past one: Taken is false, and Cleared is set.
 type Obstacle struct {
-	Taken   bool      // someone else holds the lock
-	Holder  string    // the holder's value, or "" if unknown
-	Behind  bool      // Holder may be stale, because the client isn't watching the holder's key
-	Cleared time.Time // when Taken stopped being true; zero if it still is, or never was
-	Err     error     // etcd's last error, if it hasn't responded since; never set by the Table
+	Taken         bool      // someone else holds the lock
+	Holder        string    // the holder's value, or "" if unknown
+	HolderIsStale bool      // Holder may be stale, because the client isn't watching the holder's key
+	Cleared       time.Time // when Taken stopped being true; zero if it still is, or never was
+	Err           error     // etcd's last error, if it hasn't responded since; never set by the Table
 }
 
 // HeldBy returns the [Obstacle] for a lock that is held with the given value.

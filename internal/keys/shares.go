@@ -10,8 +10,8 @@ import (
 // A Replica is one of the clients that divide a set of partitions among themselves. See the package
 // documentation.
 type Replica struct {
-	Joined int64 // ModRevision of the replica's key
-	Knows  int   // partition count that the replica was configured with
+	Joined     int64 // ModRevision of the replica's key
+	Partitions int   // partition count that the replica was configured with
 }
 
 // ReplicaOf parses the key of a replica. ok is false if kv does not belong to a replica that shares
@@ -23,7 +23,7 @@ func ReplicaOf(name string, kv *mvccpb.KeyValue) (r Replica, ok bool) {
 	// A replica's value has the same format as a semaphore's queue entry.
 	_, partitions, _, validValue := ParseWaiter(SlotQueue(semaphore), string(kv.Value))
 
-	r = Replica{Joined: kv.ModRevision, Knows: partitions}
+	r = Replica{Joined: kv.ModRevision, Partitions: partitions}
 	return r, validKey && validValue && kv.Lease != 0
 }
 
@@ -43,7 +43,7 @@ type Share struct {
 func ShareOf(replicas []Replica, joined int64) Share {
 	// Sort by partition count, highest first, and break ties by the order of joining.
 	replicas = slices.SortedFunc(slices.Values(replicas), func(a, b Replica) int {
-		return cmp.Or(cmp.Compare(b.Knows, a.Knows), cmp.Compare(a.Joined, b.Joined))
+		return cmp.Or(cmp.Compare(b.Partitions, a.Partitions), cmp.Compare(a.Joined, b.Joined))
 	})
 
 	// Split off one group after another, from the highest partitions down.
@@ -51,11 +51,11 @@ func ShareOf(replicas []Replica, joined int64) Share {
 		group, from := firstGroup(replicas)
 		rank := slices.IndexFunc(group, func(r Replica) bool { return r.Joined == joined })
 		if rank >= 0 {
-			partitions := group[0].Knows - from
+			partitions := group[0].Partitions - from
 			return Share{
 				Size:   (partitions - rank + len(group) - 1) / len(group), // rounded up
 				From:   from,
-				Common: group[len(group)-1].Knows,
+				Common: group[len(group)-1].Partitions,
 				Rank:   rank,
 			}
 		}
@@ -71,13 +71,13 @@ func ShareOf(replicas []Replica, joined int64) Share {
 // n. The group is the first n replicas for the smallest n that maximizes the load. Its members are
 // at least as busy as the average replica, so they leave the lower partitions to the rest.
 func firstGroup(replicas []Replica) (group []Replica, from int) {
-	end := replicas[0].Knows
+	end := replicas[0].Partitions
 	var maxLoad float64
 	for n := 1; n <= len(replicas); n++ {
 		// Only the first n replicas know of the partitions in [start, end).
 		start := 0
 		if n < len(replicas) {
-			start = replicas[n].Knows
+			start = replicas[n].Partitions
 		}
 
 		load := float64(end-start) / float64(n)

@@ -45,7 +45,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	if cause != nil {
 		return 0, notHeld(cause)
 	}
-	grant := c.names.Ended(h)
+	grant := c.names.GrantOf(h)
 
 	call, endCall := context.WithCancel(c.open)
 	defer endCall()

@@ -191,14 +191,14 @@ func (c *Client) abandoned(lease *etcd.Lease, name string, entry *mvccpb.KeyValu
 // isQueuedWith reports whether this client is in the named queue with the given lease ID, or is
 // joining it.
 func (c *Client) isQueuedWith(name string, lease int64) bool {
-	return c.names.Status(name).Awaits(lease, math.MaxInt64)
+	return c.names.Status(name).MayBeHandoff(lease, math.MaxInt64)
 }
 
 // mayBeHandoff reports whether kv, the key of the named lock, may have been handed off to this
 // client's current queue entry.
 func (c *Client) mayBeHandoff(name string, kv *mvccpb.KeyValue) bool {
 	status := c.names.Status(keys.QueueOf(name))
-	return status.Awaits(kv.Lease, kv.ModRevision)
+	return status.MayBeHandoff(kv.Lease, kv.ModRevision)
 }
 
 // ifOurs returns a transaction that applies ops if the key is still as this client wrote it. The

@@ -52,7 +52,7 @@ func (c *Client) wrapUp(
 	defer cancel()
 
 	// The error is shown to someone who wants to know who holds the lock.
-	mayBeStale := obstacle.Taken && obstacle.Behind
+	mayBeStale := obstacle.Taken && obstacle.HolderIsStale
 	if mayBeStale && readHolder != nil {
 		if holder := readHolder(c.etcd.Within(ctx)); holder != "" {
 			obstacle.Holder = holder
@@ -156,7 +156,7 @@ func (c *Client) explainWait(
 
 	// A queued client waits through an outage, so the caller's timeout alone wouldn't reveal one.
 	unresponsive := c.etcd.SinceResponse() >= maxSilence
-	if unresponsive && outer.Err() == context.DeadlineExceeded && status.Queue != nil {
+	if unresponsive && outer.Err() == context.DeadlineExceeded && status.QueueLease != nil {
 		err = fmt.Errorf("%w: %w", etcd.ErrNoAnswer, err)
 	}
 

@@ -183,7 +183,7 @@ func (b *Balancer) mayStartEarly(now time.Time, v View) bool {
 // order. It is less than len(replicas) only during a deploy that changes the partition count.
 func ableToTake(replicas []keys.Replica, free []int) (n int) {
 	for _, r := range replicas {
-		if len(free) == 0 || r.Knows > free[len(free)-1] {
+		if len(free) == 0 || r.Partitions > free[len(free)-1] {
 			n++
 		}
 	}

@@ -14,7 +14,7 @@ import (
 // on.
 func group(counts ...int) (replicas []keys.Replica) {
 	for i, count := range counts {
-		replicas = append(replicas, keys.Replica{Joined: int64(i + 1), Knows: count})
+		replicas = append(replicas, keys.Replica{Joined: int64(i + 1), Partitions: count})
 	}
 	return replicas
 }

@@ -176,7 +176,7 @@ func (r *row) addHolder(s snapshot, h state.Holder, isReplica bool) {
 	// Each replica announces the partition count that it was configured with. Show a total only if
 	// all partitions are selected, because the others would appear to be unassigned.
 	if replica, ok := keys.ReplicaOf(r.name, s.KVs[h.Name]); ok && s.selectsSlotsOf(r.name) {
-		r.partitions = max(r.partitions, replica.Knows)
+		r.partitions = max(r.partitions, replica.Partitions)
 	}
 }
 
