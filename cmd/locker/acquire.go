@@ -31,7 +31,7 @@ this lock, even in the script that holds it.
 If acquire fails, is interrupted or cannot write the token, it releases the
 lock and exits with an error. Run locker help for the exit statuses.`,
 	setUp: func(in *invocation) func([]string) error {
-		o := run.NewDetachOptions(in.own)
+		o := run.NewDetachOptions(in.ownFlags)
 		return func(args []string) error {
 			name, err := in.onlyName(args)
 			if err != nil {

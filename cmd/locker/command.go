@@ -23,9 +23,9 @@ type command struct {
 	description    string
 	offline        bool // the command does not connect to etcd
 
-	// failed, if non-nil, converts any error into the one to report. args are the program's
+	// convertError, if non-nil, converts any error into the one to report. args are the program's
 	// arguments.
-	failed func(args []string, err error) error
+	convertError func(args []string, err error) error
 
 	// setUp defines the command's flags, and returns the function that runs the command with the
 	// remaining arguments.
@@ -36,7 +36,7 @@ func commands() []command {
 	return []command{runCommand, acquireCommand, extendCommand, listCommand, topCommand, watchCommand, getCommand, releaseCommand, checkCommand, versionCommand, completionCommand()}
 }
 
-func find(name string) (command, error) {
+func findCommand(name string) (command, error) {
 	names := []string{"help"}
 	for _, c := range commands() {
 		if c.name == name {
@@ -68,13 +68,13 @@ var synonyms = map[string][]string{
 type invocation struct {
 	command
 	*connect.Settings
-	own  *flag.FlagSet
-	do   func(args []string) error
-	args []string // all arguments after the command's name
+	ownFlags *flag.FlagSet
+	do       func(args []string) error
+	args     []string // all arguments after the command's name
 }
 
 func (c command) prepare(conn *connect.Settings) *invocation {
-	in := &invocation{command: c, Settings: conn, own: cli.NewFlagSet()}
+	in := &invocation{command: c, Settings: conn, ownFlags: cli.NewFlagSet()}
 	in.do = c.setUp(in)
 	return in
 }
@@ -83,7 +83,7 @@ func (c command) prepare(conn *connect.Settings) *invocation {
 func (in *invocation) run(args []string) error {
 	in.args = args
 	all := cli.NewFlagSet()
-	for _, flags := range []*flag.FlagSet{in.own, in.Settings.Flags()} {
+	for _, flags := range []*flag.FlagSet{in.ownFlags, in.Settings.Flags()} {
 		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })
 	}
 	rest, err := in.parseFlags(all, args)

@@ -14,7 +14,7 @@ import (
 // stubbed prepares a subcommand and replaces its action with do.
 func stubbed(t *testing.T, name string, do func(args []string) error) *invocation {
 	t.Helper()
-	c, err := find(name)
+	c, err := findCommand(name)
 	require.NoError(t, err)
 	in := c.prepare(new(connect.Settings))
 	in.do = do
@@ -41,9 +41,9 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 		var args, flags []string
 		in := stubbed(t, words[0], func(rest []string) error { args = rest; return nil })
 		before := map[string]string{}
-		in.own.VisitAll(func(f *flag.Flag) { before[f.Name] = f.Value.String() })
+		in.ownFlags.VisitAll(func(f *flag.Flag) { before[f.Name] = f.Value.String() })
 		require.NoError(t, in.run(words[1:]), line)
-		in.own.VisitAll(func(f *flag.Flag) {
+		in.ownFlags.VisitAll(func(f *flag.Flag) {
 			if f.Value.String() != before[f.Name] {
 				flags = append(flags, f.Name+"="+f.Value.String())
 			}

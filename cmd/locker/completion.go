@@ -47,7 +47,7 @@ func printWords(w io.Writer, name, current string) error {
 		_, meaning := flag.UnquoteUsage(f)
 		fmt.Fprintf(w, "%s%s\t%s\n", dash, f.Name, meaning)
 	}
-	c, err := find(name)
+	c, err := findCommand(name)
 	switch {
 	case name == "completion":
 		fmt.Fprintln(w, "bash\nzsh\nfish")
@@ -64,7 +64,7 @@ func printWords(w io.Writer, name, current string) error {
 		new(connect.Settings).Flags().VisitAll(line)
 	}
 	if err == nil {
-		c.prepare(new(connect.Settings)).own.VisitAll(line)
+		c.prepare(new(connect.Settings)).ownFlags.VisitAll(line)
 	}
 	return nil
 }

@@ -21,7 +21,7 @@ released, has any other token, or is not detached. After any other error, the
 lock may still be held, and it is safe to retry.`,
 	setUp: func(in *invocation) func([]string) error {
 		var token *int64 // nil without -token
-		in.own.Func("token", "the `number` that locker acquire printed (required)", func(text string) error {
+		in.ownFlags.Func("token", "the `number` that locker acquire printed (required)", func(text string) error {
 			n, err := parseToken(text)
 			token = &n
 			return err

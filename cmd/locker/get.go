@@ -29,7 +29,7 @@ held.
 For a job, NAME/.once holds the last completed tick, which is printed in local
 time on a terminal and in UTC otherwise.`,
 	setUp: func(in *invocation) func([]string) error {
-		asJSON := in.own.Bool("json", false, "print one JSON object per holder")
+		asJSON := in.ownFlags.Bool("json", false, "print one JSON object per holder")
 		return func(args []string) error {
 			return in.withName(args, func(c *connect.Conn, name string) error {
 				return get(c, name, *asJSON)

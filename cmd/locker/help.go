@@ -20,7 +20,7 @@ func help(args []string) error {
 		overview(os.Stdout)
 		return nil
 	}
-	c, err := find(args[0])
+	c, err := findCommand(args[0])
 	if err == nil {
 		c.prepare(&connect.Settings{}).help(os.Stdout)
 	}
@@ -33,7 +33,7 @@ func (in *invocation) help(w io.Writer) {
 	if in.examples != "" {
 		fmt.Fprintf(w, "\nEXAMPLES\n%s\n", indented(in.examples))
 	}
-	printFlags(w, "OPTIONS", in.own)
+	printFlags(w, "OPTIONS", in.ownFlags)
 	if !in.offline {
 		// Use fresh settings, so that the help shows the defaults and never the user's password.
 		printFlags(w, "CONNECTION", new(connect.Settings).Flags())

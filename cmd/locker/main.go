@@ -59,7 +59,7 @@ func dispatch(args []string) error {
 	flags := conn.Flags()
 	all := args
 	if err := flags.Parse(args); err != nil {
-		return intended(args).fail(all, helpOr(err, "locker help", func() { overview(os.Stdout) }))
+		return intendedCommand(args).fail(all, helpOr(err, "locker help", func() { overview(os.Stdout) }))
 	}
 	args = flags.Args()
 	if len(args) == 0 {
@@ -69,7 +69,7 @@ func dispatch(args []string) error {
 	if args[0] == "help" {
 		return help(args[1:])
 	}
-	c, err := find(args[0])
+	c, err := findCommand(args[0])
 	if err != nil {
 		return err
 	}
@@ -88,11 +88,11 @@ func dispatch(args []string) error {
 	return c.fail(all, in.run(args[1:]))
 }
 
-// intended returns the first command that the arguments name, for use when the flags before it are
+// intendedCommand returns the first command that the arguments name, for use when the flags before it are
 // invalid. It returns the zero command if there is none.
-func intended(args []string) command {
+func intendedCommand(args []string) command {
 	for _, arg := range args {
-		if c, err := find(arg); err == nil {
+		if c, err := findCommand(arg); err == nil {
 			return c
 		}
 	}
@@ -101,10 +101,10 @@ func intended(args []string) command {
 
 // fail passes a non-nil err through the command's failed hook, if it has one.
 func (c command) fail(args []string, err error) error {
-	if err == nil || c.failed == nil {
+	if err == nil || c.convertError == nil {
 		return err
 	}
-	return c.failed(args, err)
+	return c.convertError(args, err)
 }
 
 // helpOr calls show if err is a request for help, and otherwise returns err as a usage error.

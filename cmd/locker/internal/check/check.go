@@ -52,7 +52,7 @@ func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job
 	var findings []finding
 	longest := time.Duration(0)
 	for _, j := range jobs {
-		limit := cmp.Or(within, limitOf(j))
+		limit := cmp.Or(within, defaultLimit(j))
 		longest = max(longest, limit)
 		if status, text := judge(j, now, limit); status != OK || j.Failing() != "" || len(jobs) == 1 {
 			findings = append(findings, finding{j.Name, status, text, j.Failing() != ""})
@@ -98,8 +98,8 @@ func headline(status Status, n, total int) string {
 	return fmt.Sprintf("%d of %d jobs %s %s", n, total, verb, state)
 }
 
-// limitOf returns the default for -within.
-func limitOf(j job.Job) time.Duration {
+// defaultLimit returns the default for -within.
+func defaultLimit(j job.Job) time.Duration {
 	if j.Next.IsZero() {
 		return defaultWithin
 	}

@@ -28,7 +28,7 @@ func Metrics(jobs []job.Job, now time.Time, within time.Duration) string {
 		}
 	}
 	gauge("locker_job_deadline_timestamp_seconds", "Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.",
-		func(j job.Job) time.Time { return deadline(j, cmp.Or(within, limitOf(j))) })
+		func(j job.Job) time.Time { return deadline(j, cmp.Or(within, defaultLimit(j))) })
 	for _, j := range jobs {
 		// Warn in a comment, because cron would mail standard error after every run.
 		if j.Denied > 1 {

@@ -15,17 +15,17 @@ func NewFlagSet() *flag.FlagSet {
 
 // OnSet arranges for note to be called with the flag's text whenever f is set.
 func OnSet(f *flag.Flag, note func(text string)) {
-	f.Value = noted{f.Value, note}
+	f.Value = observedValue{f.Value, note}
 }
 
-type noted struct {
+type observedValue struct {
 	flag.Value
-	note func(text string)
+	onSet func(text string)
 }
 
-func (n noted) Set(text string) error {
-	n.note(text)
+func (n observedValue) Set(text string) error {
+	n.onSet(text)
 	return n.Value.Set(text)
 }
 
-func (n noted) IsBoolFlag() bool { return isBool(n.Value) }
+func (n observedValue) IsBoolFlag() bool { return isBool(n.Value) }

@@ -14,10 +14,10 @@ const (
 	// run` kills its command immediately.
 	stopGrace = time.Second
 
-	// giveUp is how long `locker run` waits for processes that it cannot kill before it revokes its
+	// killTimeout is how long `locker run` waits for processes that it cannot kill before it revokes its
 	// lease. A holder that takes no longer than slow is never reported as stuck.
-	giveUp = 10 * time.Second
-	slow   = 7 * time.Second
+	killTimeout = 10 * time.Second
+	minStuck    = 7 * time.Second
 
 	// slack allows for the time to stop a command, and for etcd rounding a lease's TTL to seconds.
 	slack = 2 * time.Second
@@ -78,9 +78,9 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 // key yet and only checks it with each keepalive. An earlier revocation is late only if its timing
 // matches giveUp and no such check explains it.
 func isLate(took, ttl time.Duration, last state.Lifetime) bool {
-	if took > max(slow, ttl/3+slack) {
+	if took > max(minStuck, ttl/3+slack) {
 		return true
 	}
 	checking := last.Reset || last.Age < slack || last.Age > ttl/3-slack
-	return !checking && took > giveUp-pollInterval && took < giveUp+slack
+	return !checking && took > killTimeout-pollInterval && took < killTimeout+slack
 }

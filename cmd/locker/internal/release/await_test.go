@@ -162,8 +162,8 @@ func TestAwaitStop_Late(t *testing.T) {
 				require.False(t, stuck(ttl, idle, age, 100*time.Millisecond), "TTL %v, idle for %v, held for %v", ttl, idle, age)
 			}
 		}
-		require.True(t, stuck(ttl, 0, time.Second, giveUp), "TTL %v, a new holder", ttl)
-		require.True(t, stuck(ttl, 0, ttl+time.Second, giveUp), "TTL %v, an old holder", ttl)
+		require.True(t, stuck(ttl, 0, time.Second, killTimeout), "TTL %v, a new holder", ttl)
+		require.True(t, stuck(ttl, 0, ttl+time.Second, killTimeout), "TTL %v, an old holder", ttl)
 	}
 }
 

@@ -39,18 +39,18 @@ import (
 func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	ttls, within := map[int64]time.Duration{}, stopGrace
 	for _, id := range state.LeasesOf(holders) {
-		ttl, _, err := c.Etcd.TimeToLive(limit(c), id)
+		ttl, _, err := c.Etcd.TimeToLive(requestLimit(c), id)
 		if err != nil {
 			return c.Explain(err)
 		}
 		ttls[id], within = ttl, max(within, longestWait(ttl))
 	}
-	own, err := c.Etcd.GrantUnrenewed(limit(c), within+c.Etcd.Timeout+time.Second, keys.PlaceholderTag)
+	own, err := c.Etcd.GrantUnrenewed(requestLimit(c), within+c.Etcd.Timeout+time.Second, keys.PlaceholderTag)
 	full := errors.Is(err, rpctypes.ErrNoSpace)
 	if err != nil && !full {
 		return c.Explain(err)
 	}
-	interrupted := finishFirst(within)
+	interrupted := postponeSignals(within)
 	defer func() { err = cmp.Or(err, interrupted()) }()
 	if full {
 		return deleteAndAwait(c, holders, ttls)
@@ -59,7 +59,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	value := "locker release on " + proc.Name(os.Getpid())
 	err = changeAll(c, holders, func(key string) *pb.RequestOp { return keys.Put(key, value, own) })
 	if exit.StatusOf(err) == exit.Denied { // no key uses the lease
-		c.Etcd.Revoke(limit(c), own) // if this fails, the lease expires by itself
+		c.Etcd.Revoke(requestLimit(c), own) // if this fails, the lease expires by itself
 	}
 	if err != nil {
 		return err
@@ -68,12 +68,12 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		fmt.Fprintln(os.Stderr, "locker: waiting for the holder to notice the loss; the lock will be free within", within)
 	}
 	awaitAll(c, holders[0].Name, ttls)
-	_, err = c.Etcd.Revoke(limit(c), own) // deletes the keys
+	_, err = c.Etcd.Revoke(requestLimit(c), own) // deletes the keys
 	return c.Explain(err)
 }
 
-// limit returns the limit for one request, which no signal cancels.
-func limit(c *connect.Conn) etcd.Limit { return c.Etcd.Within(context.Background()) }
+// requestLimit returns the limit for one request, which no signal cancels.
+func requestLimit(c *connect.Conn) etcd.Limit { return c.Etcd.Within(context.Background()) }
 
 // deleteAndAwait is the fallback of [TakeAway] when etcd is out of space.
 func deleteAndAwait(c *connect.Conn, holders []state.Holder, ttls map[int64]time.Duration) error {
@@ -122,11 +122,11 @@ func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 	}
 }
 
-// finishFirst lets a release finish despite a signal, because exiting early would leave the lock
+// postponeSignals lets a release finish despite a signal, because exiting early would leave the lock
 // held for longer than a dead holder's lease would. Only a further SIGINT or SIGTERM kills the
 // program; SIGHUP can arrive twice when a terminal closes. interrupted restores the default
 // handling, and returns the first signal, if any, as an error.
-func finishFirst(within time.Duration) (interrupted func() error) {
+func postponeSignals(within time.Duration) (interrupted func() error) {
 	signals, hangups, done := make(chan os.Signal, 1), make(chan os.Signal, 1), make(chan struct{})
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
 	exit.Notify(signals, syscall.SIGHUP)
@@ -212,7 +212,7 @@ func Detached(c *connect.Conn, h state.Holder) error {
 
 // change applies ops unless the holder has changed. The first one overwrites or deletes its key.
 func change(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
-	r := c.Etcd.CommitAlone(limit(c), &pb.TxnRequest{
+	r := c.Etcd.CommitAlone(requestLimit(c), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),
 		Success: ops,
 		Failure: []*pb.RequestOp{keys.Get(h.Name)},

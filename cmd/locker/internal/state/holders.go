@@ -85,16 +85,16 @@ func AsShown(all []keys.Holder) (list []Holder) {
 		if end < 0 {
 			end = len(all)
 		}
-		list, all = append(list, sides(name, all[:end])...), all[end:]
+		list, all = append(list, rwHolders(name, all[:end])...), all[end:]
 	}
 	return list
 }
 
-// sides returns the holders of a read-write lock in acquisition order. A client that holds the door
+// rwHolders returns the holders of a read-write lock in acquisition order. A client that holds the door
 // may still be waiting: a writer waits for earlier readers, and a reader holds the door only
 // briefly on its way in. Such a client is listed as the first waiter, and the door as having no
 // holder.
-func sides(name string, all []keys.Holder) (list []Holder) {
+func rwHolders(name string, all []keys.Holder) (list []Holder) {
 	first := int64(math.MaxInt64) // the lowest token among the readers
 	for _, h := range all {
 		if h.Name != keys.Door(name) {

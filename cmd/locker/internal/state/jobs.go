@@ -15,8 +15,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// jobLanes is how many jobs are read concurrently if they can't be read in batches.
-const jobLanes = 32
+// jobReadConcurrency is how many jobs are read concurrently if they can't be read in batches.
+const jobReadConcurrency = 32
 
 // Job reads one job. If the job has no record, the result's Record is zero.
 func Job(ctx context.Context, c *connect.Conn, name string) (job.Job, error) {
@@ -37,7 +37,7 @@ func Jobs(ctx context.Context, c *connect.Conn, names ...string) ([]job.Job, err
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	jobs = make([]job.Job, len(names))
-	syncutil.For(len(names), jobLanes, func(i int) {
+	syncutil.For(len(names), jobReadConcurrency, func(i int) {
 		if ctx.Err() != nil {
 			return
 		}

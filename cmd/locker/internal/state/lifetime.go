@@ -63,7 +63,7 @@ type Tracker struct {
 // A history is a lease's last [Lifetime], plus the state that the next read is compared with.
 type history struct {
 	Lifetime
-	read    time.Time
+	readAt  time.Time
 	term    uint64    // the Raft term in which expires was observed; 0 if unreliable
 	expires time.Time // upper bound on the expiry, barring a keepalive or an election
 }
@@ -116,7 +116,7 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 	if s.granted == 0 {
 		return history{}
 	}
-	n := history{Lifetime: Lifetime{Granted: s.granted, Left: s.left, Age: max(0, s.granted-s.left-time.Second)}, read: s.received}
+	n := history{Lifetime: Lifetime{Granted: s.granted, Left: s.left, Age: max(0, s.granted-s.left-time.Second)}, readAt: s.received}
 	if s.left <= s.granted { // a leader that is still taking over reports centuries
 		n.term, n.expires = term, s.received.Add(s.left+time.Second)
 	}
@@ -132,7 +132,7 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 		}
 	}
 	if n.Reset && h.Unresponsive() { // an election doesn't revive a holder
-		n.Age = h.Age + n.read.Sub(h.read)
+		n.Age = h.Age + n.readAt.Sub(h.readAt)
 	}
 	return n
 }

@@ -36,9 +36,9 @@ func HoldersOf(ctx context.Context, c *connect.Conn, queue string) (holders []Ho
 	var all []Holder
 	switch name, isRW := keys.RWLockOf(queue); {
 	case isRW:
-		all, err = leased(ctx, c, keys.RWKeys(name))
+		all, err = readLeased(ctx, c, keys.RWKeys(name))
 	case keys.IsSlotQueue(queue):
-		all, err = leased(ctx, c, queue+"/")
+		all, err = readLeased(ctx, c, queue+"/")
 	default:
 		all = make([]Holder, 1)
 		all[0], err = Lock(ctx, c, queue)
@@ -58,8 +58,8 @@ func HoldersOf(ctx context.Context, c *connect.Conn, queue string) (holders []Ho
 	return holders, waiters, err
 }
 
-// leased returns the locks under a prefix that only locker writes to.
-func leased(ctx context.Context, c *connect.Conn, prefix string) ([]Holder, error) {
+// readLeased returns the locks under a prefix that only locker writes to.
+func readLeased(ctx context.Context, c *connect.Conn, prefix string) ([]Holder, error) {
 	kvs, err := read(ctx, c, keys.Page(prefix, prefix, 0))
 	return AsShown(keys.Holders(slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool { return kv.Lease == 0 }), "")), err
 }
