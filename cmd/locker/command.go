@@ -68,9 +68,9 @@ var synonyms = map[string][]string{
 type invocation struct {
 	command
 	*connect.Settings
-	ownFlags *flag.FlagSet
-	do       func(args []string) error
-	args     []string // all arguments after the command's name
+	ownFlags *flag.FlagSet             // the command's flags, without the connection flags
+	do       func(args []string) error // runs the command with the arguments that are not flags
+	args     []string                  // all arguments after the command's name
 }
 
 func (c command) prepare(conn *connect.Settings) *invocation {
@@ -138,10 +138,12 @@ func (in *invocation) withName(args []string, f func(c *connect.Conn, name strin
 	if err != nil {
 		return err
 	}
+
 	c, err := in.Connect(context.Background(), connect.ReadTTL)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
+
 	return f(c, name)
 }

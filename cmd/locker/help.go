@@ -33,11 +33,13 @@ func (in *invocation) help(w io.Writer) {
 	if in.examples != "" {
 		fmt.Fprintf(w, "\nEXAMPLES\n%s\n", indented(in.examples))
 	}
+
 	printFlags(w, "OPTIONS", in.ownFlags)
 	if !in.offline {
 		// Use fresh settings, so that the help shows the defaults and never the user's password.
 		printFlags(w, "CONNECTION", new(connect.Settings).Flags())
 	}
+
 	fmt.Fprintf(w, "\nDESCRIPTION\n%s\n", indented(in.description))
 }
 

@@ -88,8 +88,8 @@ func dispatch(args []string) error {
 	return c.fail(all, in.run(args[1:]))
 }
 
-// intendedCommand returns the first command that the arguments name, for use when the flags before it are
-// invalid. It returns the zero command if there is none.
+// intendedCommand returns the first command that the arguments name, for use when the flags before
+// it are invalid. It returns the zero command if there is none.
 func intendedCommand(args []string) command {
 	for _, arg := range args {
 		if c, err := findCommand(arg); err == nil {
@@ -99,7 +99,7 @@ func intendedCommand(args []string) command {
 	return command{}
 }
 
-// fail passes a non-nil err through the command's failed hook, if it has one.
+// fail passes a non-nil err through the command's convertError hook, if it has one.
 func (c command) fail(args []string, err error) error {
 	if err == nil || c.convertError == nil {
 		return err

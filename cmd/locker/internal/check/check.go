@@ -170,6 +170,7 @@ func shorten(text string, limit int) string {
 	if len(text) <= limit {
 		return text
 	}
+
 	end := limit - len("...")
 	for end > 0 && !utf8.RuneStart(text[end]) {
 		end--

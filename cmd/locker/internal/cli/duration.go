@@ -37,6 +37,7 @@ func (s *Duration) Set(text string) error {
 }
 
 var (
+	// withDays captures the number of weeks, the number of days, and the rest with its units.
 	withDays    = regexp.MustCompile(`^[-+]?(?:([\d.]+)w)?(?:([\d.]+)d)?([\d.].*[hms])?$`)
 	errDuration = errors.New("must be a number of seconds or a duration such as 1m30s, 24h or 7d")
 )

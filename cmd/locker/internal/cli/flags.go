@@ -18,6 +18,7 @@ func OnSet(f *flag.Flag, note func(text string)) {
 	f.Value = observedValue{f.Value, note}
 }
 
+// An observedValue is a flag's value that calls onSet before each Set.
 type observedValue struct {
 	flag.Value
 	onSet func(text string)

@@ -16,6 +16,7 @@ func Suggest(word string, candidates []string) (matches []string) {
 // withinOneEdit reports whether a and b differ by at most one insertion, deletion, substitution or
 // swap of adjacent characters.
 func withinOneEdit(a, b []rune) bool {
+	// Without the common prefix and suffix, only the edit remains.
 	for len(a) > 0 && len(b) > 0 && a[0] == b[0] {
 		a, b = a[1:], b[1:]
 	}

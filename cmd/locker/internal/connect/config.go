@@ -35,6 +35,7 @@ func readConfig() (c config, err error) {
 	if err != nil {
 		return c, exit.Usagef("%v; to skip this file, set --endpoints or ETCDCTL_ENDPOINTS", err)
 	}
+
 	assignments, err := parseConfig(text)
 	if err != nil {
 		return c, exit.Usagef("%s: %v", c.path, err)
@@ -43,11 +44,14 @@ func readConfig() (c config, err error) {
 	for _, a := range assignments {
 		c.variables[a.name] = a.value
 	}
+
+	// A misspelled ETCDCTL_ENDPOINTS would silently select the default endpoint.
 	if c.variables["ETCDCTL_ENDPOINTS"] == "" {
 		if err := checkKeys(assignments); err != nil {
 			return c, exit.Usagef("%s: %v", c.path, err)
 		}
 	}
+
 	hasPassword := c.variables["ETCDCTL_PASSWORD"] != "" || strings.Contains(c.variables["ETCDCTL_USER"], ":")
 	if hasPassword && mode&0o004 != 0 && runtime.GOOS != "windows" {
 		return c, exit.Usagef("%s contains a password but is world-readable; to fix this, run: chmod o= %[1]s", c.path)

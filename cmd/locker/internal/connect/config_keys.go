@@ -22,6 +22,7 @@ var unusedKey = regexp.MustCompile(`^(?:` +
 func checkKeys(assignments []assignment) error {
 	used := map[string]bool{}
 	new(Settings).Flags().VisitAll(func(f *flag.Flag) { used[variableOf(f)] = true })
+
 	var unknown []string
 	for _, a := range assignments {
 		if a.value != "" && !used[a.name] && !unusedKey.MatchString(a.name) {

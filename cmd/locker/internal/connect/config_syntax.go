@@ -36,13 +36,16 @@ func parseConfig(text string) (assignments []assignment, err error) {
 	if userfile.IsUTF16(text) {
 		return nil, errors.New("the file is encoded as UTF-16; save it as UTF-8")
 	}
+
 	for i, line := range configLine.FindAllString(text, -1) {
 		number := i + 1
+
 		// Any line may start with a byte order mark, because files get concatenated.
 		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff"))
 		if line == "" || line[0] == '#' || exportLine.MatchString(line) {
 			continue
 		}
+
 		match := assignmentLine.FindStringSubmatch(line)
 		// A line that ends in == may be a base64 password, which must not be printed as a name.
 		if match == nil || match[2] == "=" {

@@ -56,10 +56,12 @@ func (c *Settings) clientConfig() (*clientv3.Config, error) {
 	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
 	config := clientv3.Config{Endpoints: endpoints}
 	config.DialOptions = append(config.DialOptions, etcd.NewDialer())
+
 	config.Username, config.Password = c.credentials()
 	if config.Username != "" && config.Password == "" {
 		return nil, exit.Usagef("user %q requires a password; use --user NAME:PASSWORD or set ETCDCTL_PASSWORD", config.Username)
 	}
+
 	isHTTPS := func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") }
 	if !c.insecure || c.cacert != "" || c.cert != "" || slices.ContainsFunc(endpoints, isHTTPS) {
 		config.TLS = &tls.Config{InsecureSkipVerify: c.skipVerify}

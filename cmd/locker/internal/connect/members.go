@@ -14,6 +14,7 @@ type memberLog struct{}
 
 func (memberLog) Enabled(_ context.Context, level slog.Level) bool { return level == slog.LevelInfo }
 
+// Handle prints a record's message and attribute values, if the record is about an etcd member.
 func (memberLog) Handle(_ context.Context, r slog.Record) error {
 	parts := []string{strings.TrimPrefix(r.Message, "locker: ")}
 	aboutMember := false

@@ -83,14 +83,16 @@ func parseEndpoint(endpoint string) (string, error) {
 	case scheme != "http" && scheme != "https":
 		return "", fmt.Errorf("%q has an unknown scheme", endpoint)
 	}
+
 	address, _, _ = strings.Cut(address, "/")
 	_, port, err := net.SplitHostPort(address)
 	if err == nil {
-		_, err = net.LookupPort("tcp", port)
+		_, err = net.LookupPort("tcp", port) // SplitHostPort accepts any text as a port
 	}
 	if err != nil || port == "" {
 		return "", fmt.Errorf("%q is not HOST:PORT, http://HOST:PORT or https://HOST:PORT", endpoint)
 	}
+
 	// Drop the path. The client ignores the path of a URL, but without a scheme it would treat the
 	// path as part of the port.
 	if !hasScheme {

@@ -74,6 +74,8 @@ func Report(err error, w io.Writer) int {
 	if err == nil {
 		return 0
 	}
+
+	// The library's errors already have the prefix. An error without text only carries a status.
 	if text := strings.TrimPrefix(err.Error(), "locker: "); text != "" {
 		fmt.Fprintln(w, "locker: "+text+Advice(err))
 	}

@@ -24,7 +24,7 @@ type Job struct {
 func Parse(name string, kvs map[string]*mvccpb.KeyValue) (j Job, ok bool) {
 	tick := kvs[keys.Tick(name)]
 	record, ok := keys.ParseRecord(tick, kvs[keys.Run(name)], kvs[keys.Status(name)])
-	if !ok || keys.OrZero(tick).Lease != 0 {
+	if !ok || keys.OrZero(tick).Lease != 0 { // a job's keys have no lease
 		return Job{Name: name}, false
 	}
 	return Job{Name: name, Record: record}, true

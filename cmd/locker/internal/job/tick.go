@@ -14,6 +14,7 @@ import (
 // in 1970, where no real date tick can be.
 const maxNumber = 9_999_999_999_999_999 // 116 days
 
+// EndOfNumbers separates the two kinds of tick: numbers are before it, and times are not.
 var EndOfNumbers = time.Date(1971, 1, 1, 0, 0, 0, 0, time.UTC)
 
 // IsNumber reports whether a tick is a number rather than a time. A job may switch between the two

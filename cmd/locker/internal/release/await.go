@@ -14,10 +14,12 @@ const (
 	// run` kills its command immediately.
 	stopGrace = time.Second
 
-	// killTimeout is how long `locker run` waits for processes that it cannot kill before it revokes its
-	// lease. A holder that takes no longer than slow is never reported as stuck.
+	// killTimeout is how long `locker run` waits for processes that it cannot kill before it
+	// revokes its lease.
 	killTimeout = 10 * time.Second
-	minStuck    = 7 * time.Second
+
+	// A holder that takes no longer than minStuck is never reported as stuck.
+	minStuck = 7 * time.Second
 
 	// slack allows for the time to stop a command, and for etcd rounding a lease's TTL to seconds.
 	slack = 2 * time.Second

@@ -122,8 +122,8 @@ func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 	}
 }
 
-// postponeSignals lets a release finish despite a signal, because exiting early would leave the lock
-// held for longer than a dead holder's lease would. Only a further SIGINT or SIGTERM kills the
+// postponeSignals lets a release finish despite a signal, because exiting early would leave the
+// lock held for longer than a dead holder's lease would. Only a further SIGINT or SIGTERM kills the
 // program; SIGHUP can arrive twice when a terminal closes. interrupted restores the default
 // handling, and returns the first signal, if any, as an error.
 func postponeSignals(within time.Duration) (interrupted func() error) {
@@ -164,8 +164,10 @@ func Delete(c *connect.Conn, h state.Holder, also ...string) error {
 	for _, key := range also {
 		ops = append(ops, keys.Delete(key))
 	}
+
 	err := change(c, h, ops...)
 	if len(also) > 0 && exit.StatusOf(err) == exit.NoPermission {
+		// etcd denies a transaction as a whole, and the user may still be allowed to delete h.
 		return change(c, h, ops[0])
 	}
 	return err

@@ -1,4 +1,8 @@
 // Package state reads locks, waiters, leases and jobs from etcd. It never writes.
+//
+// A read-write lock consists of a key for each client with readers, and of a door: the lock that a
+// writer holds, and that everyone who has to wait queues for. A job's record consists of its tick,
+// run and status keys, in that order. Package [keys] describes both.
 package state
 
 import (
@@ -90,8 +94,8 @@ func AsShown(all []keys.Holder) (list []Holder) {
 	return list
 }
 
-// rwHolders returns the holders of a read-write lock in acquisition order. A client that holds the door
-// may still be waiting: a writer waits for earlier readers, and a reader holds the door only
+// rwHolders returns the holders of a read-write lock in acquisition order. A client that holds the
+// door may still be waiting: a writer waits for earlier readers, and a reader holds the door only
 // briefly on its way in. Such a client is listed as the first waiter, and the door as having no
 // holder.
 func rwHolders(name string, all []keys.Holder) (list []Holder) {

@@ -24,23 +24,24 @@ type Lifetime struct {
 }
 
 // Unresponsive reports whether the holder's keepalive is overdue. A holder sends one every third of
-// the TTL, unless it has crashed, is paused, or cannot reach etcd. A detached lock is never
-// unresponsive.
+// the TTL, unless it has crashed, is paused, or cannot reach etcd, so half the TTL leaves a margin.
+// A detached lock is never unresponsive.
 func (l Lifetime) Unresponsive() bool { return !l.Detached && l.Age > l.Granted/2 }
 
 // ExpiresIn returns the time until the lease expires unless it is renewed. It is capped at the TTL,
 // because an etcd leader that is still taking over reports centuries.
 func (l Lifetime) ExpiresIn() time.Duration { return min(l.Left, l.Granted) }
 
+// String describes when the lease was last renewed or, for a detached lock, when it expires.
 func (l Lifetime) String() string {
 	switch {
-	case l.Detached && l.Granted == 0:
+	case l.Detached && l.Granted == 0: // the lease no longer exists
 		return "expired"
 	case l.Detached:
 		return "expires in " + show.Remaining(l.ExpiresIn())
 	case l.Unresponsive():
 		return "unresponsive " + show.Duration(l.Age)
-	case l.Reset:
+	case l.Reset: // an election has hidden the time of the last keepalive
 		return "unknown"
 	}
 	return show.Duration(l.Age) + " ago"
@@ -143,6 +144,7 @@ func WithExpiry(ctx context.Context, client *etcd.Client, h Holder) Holder {
 	if !h.IsDetached() {
 		return h
 	}
+
 	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leaseReadTimeout)}
 	if granted, left, err := client.TimeToLive(limit, h.Lease); err == nil {
 		h.Lifetime = Lifetime{Granted: granted, Left: left, Detached: true}
@@ -157,6 +159,7 @@ func LeasesOf(holders []Holder) (ids []int64) {
 			ids = append(ids, h.Lease)
 		}
 	}
+
 	slices.Sort(ids)
 	return slices.Compact(ids)
 }
