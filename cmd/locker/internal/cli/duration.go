@@ -14,25 +14,28 @@ import (
 // is 24 hours.
 type Duration time.Duration
 
-func (s Duration) String() string {
-	if s == 0 {
-		return ""
+// String implements [flag.Value].
+func (d Duration) String() string {
+	if d == 0 {
+		return "" // so that the help shows no default
 	}
-	return time.Duration(s).String()
+	return time.Duration(d).String()
 }
 
-func (s *Duration) Set(text string) error {
+// Set implements [flag.Value].
+func (d *Duration) Set(text string) error {
 	if _, err := strconv.ParseFloat(text, 64); err == nil {
-		text += "s"
+		text += "s" // a bare number is in seconds
 	}
-	d, err := time.ParseDuration(text)
+
+	parsed, err := time.ParseDuration(text)
 	if err != nil {
-		d, err = parseDays(text)
+		parsed, err = parseDays(text) // package time has no unit above hours
 	}
 	if err != nil {
 		return err
 	}
-	*s = Duration(d)
+	*d = Duration(parsed)
 	return nil
 }
 
@@ -45,22 +48,43 @@ var (
 // parseDays parses a duration that starts with weeks or days.
 func parseDays(text string) (total time.Duration, err error) {
 	match := withDays.FindStringSubmatch(text)
-	if match == nil || match[1]+match[2] == "" {
+	if match == nil {
 		return 0, errDuration
 	}
-	for _, part := range []struct {
-		text   string
-		factor time.Duration
-	}{{match[1] + "h", 7 * 24}, {match[2] + "h", 24}, {match[3], 1}} {
-		if part.text == "" || part.text == "h" {
+	weeks := match[1]
+	days := match[2]
+	rest := match[3]
+	if weeks == "" && days == "" {
+		return 0, errDuration
+	}
+
+	// Package time has no unit above hours, so parse weeks and days as hours and scale the result.
+	const (
+		hoursPerDay  = 24
+		hoursPerWeek = 7 * hoursPerDay
+	)
+	parts := []struct {
+		text, unit string
+		factor     time.Duration
+	}{
+		{text: weeks, unit: "h", factor: hoursPerWeek},
+		{text: days, unit: "h", factor: hoursPerDay},
+		{text: rest, factor: 1},
+	}
+	for _, part := range parts {
+		if part.text == "" {
 			continue
 		}
-		d, err := time.ParseDuration(part.text)
-		if err != nil || d > (math.MaxInt64-total)/part.factor {
+		d, err := time.ParseDuration(part.text + part.unit)
+		if err != nil {
 			return 0, errDuration
+		}
+		if d > (math.MaxInt64-total)/part.factor {
+			return 0, errDuration // the total would overflow
 		}
 		total += d * part.factor
 	}
+
 	if strings.HasPrefix(text, "-") {
 		total = -total
 	}

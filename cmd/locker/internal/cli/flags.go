@@ -13,9 +13,9 @@ func NewFlagSet() *flag.FlagSet {
 	return flags
 }
 
-// OnSet arranges for note to be called with the flag's text whenever f is set.
-func OnSet(f *flag.Flag, note func(text string)) {
-	f.Value = observedValue{f.Value, note}
+// OnSet arranges for onSet to be called with the flag's text whenever f is set.
+func OnSet(f *flag.Flag, onSet func(text string)) {
+	f.Value = observedValue{Value: f.Value, onSet: onSet}
 }
 
 // An observedValue is a flag's value that calls onSet before each Set.
@@ -24,9 +24,10 @@ type observedValue struct {
 	onSet func(text string)
 }
 
-func (n observedValue) Set(text string) error {
-	n.onSet(text)
-	return n.Value.Set(text)
+func (v observedValue) Set(text string) error {
+	v.onSet(text)
+	return v.Value.Set(text)
 }
 
-func (n observedValue) IsBoolFlag() bool { return isBool(n.Value) }
+// IsBoolFlag tells package flag whether the wrapped flag can be given without a value.
+func (v observedValue) IsBoolFlag() bool { return isBool(v.Value) }

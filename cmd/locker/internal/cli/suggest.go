@@ -5,9 +5,11 @@ import "strings"
 // Suggest returns the candidates that word abbreviates or misspells by one edit, ignoring case.
 func Suggest(word string, candidates []string) (matches []string) {
 	word = strings.ToLower(word)
-	for _, c := range candidates {
-		if len(word) > 1 && strings.HasPrefix(c, word) || withinOneEdit([]rune(word), []rune(c)) {
-			matches = append(matches, c)
+	for _, candidate := range candidates {
+		// A single letter doesn't count as an abbreviation.
+		abbreviates := len(word) > 1 && strings.HasPrefix(candidate, word)
+		if abbreviates || withinOneEdit([]rune(word), []rune(candidate)) {
+			matches = append(matches, candidate)
 		}
 	}
 	return matches
@@ -23,5 +25,8 @@ func withinOneEdit(a, b []rune) bool {
 	for len(a) > 0 && len(b) > 0 && a[len(a)-1] == b[len(b)-1] {
 		a, b = a[:len(a)-1], b[:len(b)-1]
 	}
-	return len(a) <= 1 && len(b) <= 1 || len(a) == 2 && len(b) == 2 && a[0] == b[1] && a[1] == b[0]
+
+	oneCharacter := len(a) <= 1 && len(b) <= 1
+	swapped := len(a) == 2 && len(b) == 2 && a[0] == b[1] && a[1] == b[0]
+	return oneCharacter || swapped
 }

@@ -13,28 +13,47 @@ type MissingUnit struct {
 	Hours int
 }
 
-// maxHours is the longest plausible number of hours: a month.
-const maxHours = 31 * 24
+const (
+	// maxHours is the longest plausible number of hours: a month.
+	maxHours = 31 * 24
 
-// Watch makes u track the last value of f, which may be nil. Multiples of 30, such as 60 and 300,
-// are assumed to be seconds.
+	// Numbers above maxLikelyHours are more likely to be seconds.
+	maxLikelyHours = 24
+
+	// Multiples of roundSeconds, such as 60 and 300, are assumed to be seconds.
+	roundSeconds = 30
+)
+
+// Watch makes u track the last value of f, which may be nil.
 func (u *MissingUnit) Watch(f *flag.Flag) {
 	if f == nil {
 		return
 	}
+
 	OnSet(f, func(text string) {
-		*u = MissingUnit{}
-		if n, err := strconv.Atoi(text); err == nil && n > 0 && n <= maxHours && n%30 != 0 {
-			*u = MissingUnit{f.Name, n}
+		*u = MissingUnit{} // a repeated flag overrides its earlier value
+
+		n, err := strconv.Atoi(text)
+		if err != nil {
+			return // not a bare number
+		}
+		mayMeanHours := n > 0 && n <= maxHours && n%roundSeconds != 0
+		if mayMeanHours {
+			*u = MissingUnit{name: f.Name, Hours: n}
 		}
 	})
 }
 
-// IsSuspect reports whether the number deserves a warning on standard error. Cron mails any output,
-// so numbers above 24, which are more likely to be seconds, count only if verbose is set.
-func (u MissingUnit) IsSuspect(verbose bool) bool { return u.Hours > 0 && (u.Hours <= 24 || verbose) }
+// IsSuspect reports whether the number deserves a warning on standard error.
+func (u MissingUnit) IsSuspect(verbose bool) bool {
+	if u.Hours > maxLikelyHours {
+		return verbose // the number is probably right, and cron mails any output
+	}
+	return u.Hours > 0
+}
 
 // Warning explains how the number was interpreted.
 func (u MissingUnit) Warning() string {
-	return fmt.Sprintf("-%s %d is in seconds; write %[2]dh for hours, or %[2]ds to silence this warning", u.name, u.Hours)
+	return fmt.Sprintf("-%s %d is in seconds; write %[2]dh for hours, or %[2]ds to silence this warning",
+		u.name, u.Hours)
 }

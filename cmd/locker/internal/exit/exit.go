@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"strings"
 	"syscall"
 
@@ -58,10 +57,15 @@ func HasMessage(err error) bool {
 	return true
 }
 
-// Urgent reports whether a signal is a request to exit. SIGHUP doesn't count while the command is
-// running, because it may only be asking the command to reload its configuration.
+// Urgent reports whether a signal is a request to exit. running is whether the command is running.
 func Urgent(s os.Signal, running bool) bool {
-	return s == syscall.SIGHUP && !running || slices.Contains([]os.Signal{syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT}, s)
+	switch s {
+	case syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT:
+		return true
+	case syscall.SIGHUP:
+		return !running // it may only be asking the command to reload its configuration
+	}
+	return false
 }
 
 // Usagef returns a [Failure] for an invalid command line or configuration.
@@ -88,37 +92,37 @@ func Advice(err error) string {
 	case errors.Is(err, rpctypes.ErrUserEmpty):
 		return "; set a user with --user or ETCDCTL_USER"
 	case errors.Is(err, rpctypes.ErrPermissionDenied):
-		return "; for the required permissions, see https://github.com/PumpkinSeed/locker/blob/HEAD/docs/operations.md#authentication-and-rbac"
+		return "; for the required permissions, see " +
+			"https://github.com/PumpkinSeed/locker/blob/HEAD/docs/operations.md#authentication-and-rbac"
 	}
 	return ""
 }
 
 // StatusOf returns the exit status for an error, or 0 for nil.
 func StatusOf(err error) int {
-	if err == nil {
-		return 0
-	}
-	if f := (Failure{}); errors.As(err, &f) {
-		return f.Status
-	}
-	if s := BySignal(0); errors.As(err, &s) {
-		return Signal + int(s)
-	}
-	is := func(targets ...error) bool {
-		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
-	}
+	var failure Failure
+	var bySignal BySignal
 	switch {
+	case err == nil:
+		return 0
+	case errors.As(err, &failure):
+		return failure.Status
+	case errors.As(err, &bySignal):
+		return Signal + int(bySignal)
 	case errors.As(err, new(locker.LockNotFound)):
 		return NotFound
-	case is(locker.ErrInvalidName, locker.ErrInvalidValue):
+	case errors.Is(err, locker.ErrInvalidName), errors.Is(err, locker.ErrInvalidValue):
 		return Usage
-	case is(locker.ErrLost):
+	case errors.Is(err, locker.ErrLost):
 		return Lost
-	case is(locker.ErrNoAnswer):
+	case errors.Is(err, locker.ErrNoAnswer):
 		return Unreachable
 	case errors.As(err, new(locker.LockDenied)):
 		return Denied
-	case is(rpctypes.ErrPermissionDenied, rpctypes.ErrAuthFailed, rpctypes.ErrUserEmpty, rpctypes.ErrInvalidAuthToken):
+	case errors.Is(err, rpctypes.ErrPermissionDenied),
+		errors.Is(err, rpctypes.ErrAuthFailed),
+		errors.Is(err, rpctypes.ErrUserEmpty),
+		errors.Is(err, rpctypes.ErrInvalidAuthToken):
 		return NoPermission
 	}
 	return Other

@@ -12,10 +12,11 @@ import (
 // under nohup, so that they stay ignored here and in child processes. Go tracks this only for
 // SIGHUP and SIGINT.
 func Notify(c chan<- os.Signal, signals ...os.Signal) {
-	// With an empty list, signal.Notify would relay all signals.
-	if signals = slices.DeleteFunc(signals, signal.Ignored); len(signals) > 0 {
-		signal.Notify(c, signals...)
+	signals = slices.DeleteFunc(signals, signal.Ignored)
+	if len(signals) == 0 {
+		return // with an empty list, signal.Notify would relay all signals
 	}
+	signal.Notify(c, signals...)
 }
 
 // DelaySignals gives the program time to clean up after SIGINT, SIGTERM or SIGHUP. The signal
@@ -24,13 +25,17 @@ func Notify(c chan<- os.Signal, signals ...os.Signal) {
 func DelaySignals(grace time.Duration) (interrupted <-chan struct{}, done func()) {
 	signals := make(chan os.Signal, 1)
 	Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
-	received, finished, stopped := make(chan struct{}), make(chan struct{}), make(chan struct{})
+
+	received := make(chan struct{}) // a signal has arrived
+	finished := make(chan struct{}) // the program has called done
+	stopped := make(chan struct{})  // the goroutine has returned
 	go func() {
 		defer close(stopped)
 		defer signal.Stop(signals)
+
 		select {
 		case s := <-signals:
-			signal.Stop(signals)
+			signal.Stop(signals) // so that raise, or a second signal, kills the program
 			close(received)
 			select {
 			case <-finished:
@@ -40,16 +45,22 @@ func DelaySignals(grace time.Duration) (interrupted <-chan struct{}, done func()
 		case <-finished:
 		}
 	}()
-	return received, func() {
+
+	done = func() {
 		close(finished)
-		<-stopped
+		<-stopped // after a signal, this blocks until raise has killed the program
 	}
+	return received, done
 }
 
 // raise kills this process with a signal. Where that isn't possible, it exits with the signal's
 // exit status.
 func raise(s syscall.Signal) {
-	if self, err := os.FindProcess(os.Getpid()); err == nil && self.Signal(s) == nil {
+	self, err := os.FindProcess(os.Getpid())
+	if err == nil {
+		err = self.Signal(s)
+	}
+	if err == nil {
 		time.Sleep(time.Second) // delivery is asynchronous
 	}
 	os.Exit(Signal + int(s))

@@ -44,15 +44,16 @@ func (j Job) End() time.Time {
 
 // LastSuccess describes when the last successful run ended and who ran it, or else its tick.
 func (j Job) LastSuccess() string {
-	switch s := j.Success; {
+	run := j.Success
+	switch {
 	case !j.HasSucceeded():
 		return "none"
-	case s.Ended.IsZero():
-		return "for " + ShowTick(s.Tick)
-	case s.Value == "":
-		return ShowTime(s.Ended)
+	case run.Ended.IsZero(): // only the tick is known
+		return "for " + ShowTick(run.Tick)
+	case run.Value == "": // the lock's value, which names who ran the job, is unknown
+		return ShowTime(run.Ended)
 	default:
-		return ShowTime(s.Ended) + " by " + show.Text(s.Value)
+		return ShowTime(run.Ended) + " by " + show.Text(run.Value)
 	}
 }
 

@@ -32,17 +32,23 @@ func ShowTick(tick time.Time) string {
 
 // TickOf returns the start of the interval that contains now. The first interval of a day or week
 // starts at midnight plus from.
-//
-// Intervals longer than an hour follow the local clock, so a daily job has exactly one tick per
-// calendar day, even when daylight saving time starts or ends. Shorter intervals follow UTC,
-// because the local clock repeats an hour when daylight saving time ends.
 func TickOf(now time.Time, every, from time.Duration) time.Time {
+	// Short intervals follow UTC, because the local clock repeats an hour when daylight saving time
+	// ends.
 	if every <= time.Hour {
 		return now.Add(-from).Truncate(every).Add(from)
 	}
-	_, offset := now.Zone()
-	t := now.UTC().Add(time.Duration(offset)*time.Second - from).Truncate(every).Add(from)
-	return time.Date(t.Year(), t.Month(), t.Day(), t.Hour(), t.Minute(), t.Second(), t.Nanosecond(), now.Location())
+
+	// Longer intervals follow the local clock, so a daily job has exactly one tick per calendar
+	// day, even when daylight saving time starts or ends. Truncate ignores time zones, so round the
+	// local clock's reading as if it were UTC, and then interpret the result in the local zone.
+	_, offsetSeconds := now.Zone()
+	offset := time.Duration(offsetSeconds) * time.Second
+	start := now.UTC().Add(offset - from).Truncate(every).Add(from)
+
+	year, month, day := start.Date()
+	hour, minute, second := start.Clock()
+	return time.Date(year, month, day, hour, minute, second, start.Nanosecond(), now.Location())
 }
 
 // ClockError returns the error for a time tick that is before [EndOfNumbers].
@@ -52,23 +58,30 @@ func ClockError(tick time.Time) error {
 
 // ParseTick parses a number, a timestamp with a zone offset, or a date, which stands for local
 // midnight.
-func ParseTick(text string) (tick time.Time, err error) {
-	if number, err := strconv.ParseUint(text, 10, 64); err == nil || errors.Is(err, strconv.ErrRange) {
-		if number > maxNumber {
-			return tick, fmt.Errorf("numeric tick %s must not exceed 16 digits", text)
+func ParseTick(text string) (time.Time, error) {
+	number, err := strconv.ParseUint(text, 10, 64)
+	if err == nil || errors.Is(err, strconv.ErrRange) {
+		if number > maxNumber { // includes ErrRange, which comes with the largest uint64
+			return time.Time{}, fmt.Errorf("numeric tick %s must not exceed 16 digits", text)
 		}
 		return time.Unix(0, int64(number)), nil
 	}
-	for _, layout := range []string{time.RFC3339, "2006-01-02T15:04Z07:00", time.DateOnly} {
-		switch tick, err = time.ParseInLocation(layout, text, time.Local); {
-		case err != nil:
+
+	const withoutSeconds = "2006-01-02T15:04Z07:00"
+	for _, layout := range []string{time.RFC3339, withoutSeconds, time.DateOnly} {
+		tick, err := time.ParseInLocation(layout, text, time.Local)
+		if err != nil {
 			continue
-		case tick.Before(EndOfNumbers):
-			return tick, ClockError(tick)
-		case layout == time.DateOnly:
-			return tick, ErrZone
+		}
+		if tick.Before(EndOfNumbers) {
+			return tick, ClockError(tick) // 1970 is reserved for numeric ticks
+		}
+		if layout == time.DateOnly && ErrZone != nil {
+			return tick, ErrZone // TZ is invalid, so local midnight is unknown
 		}
 		return tick, nil
 	}
-	return tick, fmt.Errorf("%q is not a date (2006-01-02), a timestamp (2006-01-02T15:04:05+01:00) or a number", text)
+
+	return time.Time{}, fmt.Errorf("%q is not a date (2006-01-02), "+
+		"a timestamp (2006-01-02T15:04:05+01:00) or a number", text)
 }
