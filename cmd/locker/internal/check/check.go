@@ -43,76 +43,108 @@ const (
 // hung run keeps all other hosts from running the job. It is called only for jobs that are
 // described and not OK.
 func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job string) string) (Status, string) {
-	type finding struct {
-		name    string
-		status  Status
-		text    string
-		failing bool
+	if len(jobs) == 0 {
+		return Unknown, "no jobs found"
 	}
+
 	var findings []finding
-	longest := time.Duration(0)
+	var longestLimit time.Duration
 	for _, j := range jobs {
 		limit := cmp.Or(within, defaultLimit(j))
-		longest = max(longest, limit)
-		if status, text := judge(j, now, limit); status != OK || j.Failing() != "" || len(jobs) == 1 {
-			findings = append(findings, finding{j.Name, status, text, j.Failing() != ""})
+		longestLimit = max(longestLimit, limit)
+
+		status, text := judge(j, now, limit)
+		failing := j.Failing() != ""
+		needsAttention := status != OK || failing
+		if needsAttention || len(jobs) == 1 { // a single job is described even if it is healthy
+			findings = append(findings, finding{name: j.Name, status: status, text: text, failing: failing})
 		}
 	}
-	switch {
-	case len(jobs) == 0:
-		return Unknown, "no jobs found"
-	case len(findings) == 0:
-		return OK, fmt.Sprintf("%d jobs succeeded in the last %s", len(jobs), show.Duration(longest))
+	if len(findings) == 0 {
+		return OK, fmt.Sprintf("%d jobs succeeded in the last %s", len(jobs), show.Duration(longestLimit))
 	}
-	severity := []Status{Critical, Unknown, OK}
-	slices.SortStableFunc(findings, func(a, b finding) int { return slices.Index(severity, a.status) - slices.Index(severity, b.status) })
-	var texts []string
-	for _, f := range findings[:min(len(findings), maxShown)] {
-		if f.status != OK {
-			if holder := holderOf(f.name); holder != "" {
-				f.text += ", lock held by " + show.Text(shorten(holder, maxText))
-			}
-		}
-		texts = append(texts, f.text)
+
+	worstFirst := []Status{Critical, Unknown, OK}
+	slices.SortStableFunc(findings, func(a, b finding) int {
+		return slices.Index(worstFirst, a.status) - slices.Index(worstFirst, b.status)
+	})
+	worst := findings[0].status
+	if len(findings) <= maxShown {
+		return worst, describe(findings, holderOf)
 	}
-	text := strings.Join(texts, "; ")
-	if len(findings) > maxShown {
-		worst, n := findings[0].status, 0
-		for _, f := range findings {
-			if f.status == worst || worst == Critical && f.failing {
-				n++
-			}
-		}
-		text = fmt.Sprintf("%s: %s; and %d more", headline(worst, n, len(jobs)), text, len(findings)-maxShown)
-	}
-	return findings[0].status, text
+
+	// The status line has no room for all the findings.
+	details := describe(findings[:maxShown], holderOf)
+	summary := headline(worst, findings, len(jobs))
+	return worst, fmt.Sprintf("%s: %s; and %d more", summary, details, len(findings)-maxShown)
 }
 
-// headline says how many of the jobs are in the state that the status reports.
-func headline(status Status, n, total int) string {
+// A finding is the result for a job that the status line should mention.
+type finding struct {
+	name    string
+	status  Status
+	text    string
+	failing bool // the last run failed, although the job may not be late yet
+}
+
+// describe joins the texts of findings.
+func describe(findings []finding, holderOf func(job string) string) string {
+	var texts []string
+	for _, f := range findings {
+		text := f.text
+		if f.status != OK {
+			// A hung run may be keeping all other hosts from running the job.
+			if holder := holderOf(f.name); holder != "" {
+				text += ", lock held by " + show.Text(shorten(holder, maxText))
+			}
+		}
+		texts = append(texts, text)
+	}
+	return strings.Join(texts, "; ")
+}
+
+// headline says how many out of total jobs are in the state that the status reports.
+func headline(status Status, findings []finding, total int) string {
+	states := map[Status]string{
+		OK:       "failing but not late yet",
+		Critical: "late or failing",
+		Unknown:  "in an unknown state",
+	}
+
+	count := 0
+	for _, f := range findings {
+		countsAsFailing := status == Critical && f.failing // the second half of "late or failing"
+		if f.status == status || countsAsFailing {
+			count++
+		}
+	}
+
 	verb := "are"
-	if n == 1 {
+	if count == 1 {
 		verb = "is"
 	}
-	state := map[Status]string{OK: "failing but not late yet", Critical: "late or failing", Unknown: "in an unknown state"}[status]
-	return fmt.Sprintf("%d of %d jobs %s %s", n, total, verb, state)
+	return fmt.Sprintf("%d of %d jobs %s %s", count, total, verb, states[status])
 }
 
 // defaultLimit returns the default for -within.
 func defaultLimit(j job.Job) time.Duration {
 	if j.Next.IsZero() {
-		return defaultWithin
+		return defaultWithin // the job records no interval
 	}
-	return max(defaultWithin, j.Next.Add(grace).Sub(j.Tick))
+	intervalWithGrace := j.Next.Add(grace).Sub(j.Tick)
+	return max(defaultWithin, intervalWithGrace)
 }
 
 // deadline returns the time after which a job is critical unless it succeeds again. It is zero if
 // the job is critical regardless of the time, or if the time of its last success is unknown.
 func deadline(j job.Job, within time.Duration) time.Time {
-	switch {
-	case !j.End().IsZero():
-		return j.End().Add(within)
-	case !j.HasSucceeded() && j.Failing() == "" && !j.Next.IsZero(): // a new schedule
+	if end := j.End(); !end.IsZero() {
+		return end.Add(within)
+	}
+
+	// A new schedule has had no chance to run before its first tick.
+	isNewSchedule := !j.HasSucceeded() && j.Failing() == "" && !j.Next.IsZero()
+	if isNewSchedule {
 		return j.Next.Add(grace)
 	}
 	return time.Time{}
@@ -120,24 +152,11 @@ func deadline(j job.Job, within time.Duration) time.Time {
 
 // judge returns one job's status and the reason for it.
 func judge(j job.Job, now time.Time, within time.Duration) (status Status, text string) {
-	j.Name, j.Success.Value = shorten(j.Name, maxText), shorten(j.Success.Value, maxText)
-	name, last, end := show.Text(j.Name), j.SuccessPhrase(), j.End()
-	switch age, late := now.Sub(end), now.After(deadline(j, within)); {
-	case !j.HasSucceeded() && !late:
-		status, text = Unknown, fmt.Sprintf("%s has not succeeded yet; its first tick is at %s", name, job.ShowTime(j.Next))
-	case !j.HasSucceeded():
-		status, text = Critical, fmt.Sprintf("%s has never succeeded", name)
-	case end.IsZero():
-		status, text = Unknown, fmt.Sprintf("%s last succeeded %s, at an unknown time", name, last)
-	case age < -keys.MaxAhead:
-		status, text = Unknown, fmt.Sprintf("%s last succeeded %s, which is in the future; check the clocks", name, last)
-	case late:
-		status, text = Critical, fmt.Sprintf("%s is late: last succeeded %s ago, %s", name, show.Duration(age), last)
-	case j.Success.Ended.IsZero():
-		status, text = OK, fmt.Sprintf("%s last succeeded %s", name, last)
-	default:
-		status, text = OK, fmt.Sprintf("%s last succeeded %s ago, %s", name, show.Duration(max(age, 0)), last)
-	}
+	// Several jobs must fit in the status line.
+	j.Name = shorten(j.Name, maxText)
+	j.Success.Value = shorten(j.Success.Value, maxText)
+
+	status, text = judgeLastSuccess(j, now, within)
 	if failing := j.Failing(); failing != "" {
 		text += ", " + failing
 	}
@@ -145,6 +164,36 @@ func judge(j job.Job, now time.Time, within time.Duration) (status Status, text 
 		text += " (" + missingPermission(j) + ")"
 	}
 	return status, text
+}
+
+// judgeLastSuccess returns the status that follows from a job's last success, and describes it.
+func judgeLastSuccess(j job.Job, now time.Time, within time.Duration) (Status, string) {
+	name := show.Text(j.Name)
+	late := now.After(deadline(j, within))
+	if !j.HasSucceeded() {
+		if late {
+			return Critical, fmt.Sprintf("%s has never succeeded", name)
+		}
+		firstTick := job.ShowTime(j.Next)
+		return Unknown, fmt.Sprintf("%s has not succeeded yet; its first tick is at %s", name, firstTick)
+	}
+
+	when := j.SuccessPhrase()
+	end := j.End()
+	age := now.Sub(end)
+	switch {
+	case end.IsZero(): // only a numeric tick was recorded
+		return Unknown, fmt.Sprintf("%s last succeeded %s, at an unknown time", name, when)
+	case age < -keys.MaxAhead:
+		return Unknown, fmt.Sprintf("%s last succeeded %s, which is in the future; check the clocks", name, when)
+	case late:
+		return Critical, fmt.Sprintf("%s is late: last succeeded %s ago, %s", name, show.Duration(age), when)
+	case j.Success.Ended.IsZero(): // age is that of the tick, not of the run
+		return OK, fmt.Sprintf("%s last succeeded %s", name, when)
+	default:
+		age = max(age, 0) // the clock of the job's host may be slightly ahead
+		return OK, fmt.Sprintf("%s last succeeded %s ago, %s", name, show.Duration(age), when)
+	}
 }
 
 // missingPermission describes the first key of a job's record that the user may not read, and how
@@ -155,14 +204,16 @@ func missingPermission(j job.Job) string {
 	if key == keys.Run(j.Name) {
 		effect = "age is measured from the tick"
 	}
-	return fmt.Sprintf("no permission to read %s, so %s; grant access to the prefix %s", show.Text(key), effect, show.Text(keys.Tick(j.Name)))
+	return fmt.Sprintf("no permission to read %s, so %s; grant access to the prefix %s",
+		show.Text(key), effect, show.Text(keys.Tick(j.Name)))
 }
 
 // Line returns the status line that the plugin prints. It escapes vertical bars, because Nagios
 // treats anything after one as performance data.
 func Line(status Status, text string) string {
-	word := map[Status]string{OK: "OK", Critical: "CRITICAL", Unknown: "UNKNOWN"}[status]
-	return shorten(word+": "+strings.NewReplacer("|", `\x7c`, "\n", " ").Replace(text), maxLine)
+	labels := map[Status]string{OK: "OK", Critical: "CRITICAL", Unknown: "UNKNOWN"}
+	text = strings.NewReplacer("|", `\x7c`, "\n", " ").Replace(text)
+	return shorten(labels[status]+": "+text, maxLine)
 }
 
 // shorten truncates text to at most limit bytes, without splitting a character.

@@ -17,24 +17,53 @@ var labelEscaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
 // format. A within of 0 selects the default limit. An unknown time is 0, so that an alert fires.
 func Metrics(jobs []job.Job, now time.Time, within time.Duration) string {
 	var text strings.Builder
-	gauge := func(name, help string, timeOf func(job.Job) time.Time) {
-		fmt.Fprintf(&text, "# HELP %s %s\n# TYPE %[1]s gauge\n", name, help)
-		for _, j := range jobs {
-			t := timeOf(j)
-			if t.IsZero() || j.End().Sub(now) > keys.MaxAhead {
-				t = time.Unix(0, 0)
-			}
-			fmt.Fprintf(&text, "%s{lock=\"%s\"} %d\n", name, labelEscaper.Replace(show.Text(j.Name)), t.Unix())
-		}
+
+	deadlines := gauge{
+		name: "locker_job_deadline_timestamp_seconds",
+		help: "Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.",
+		timeOf: func(j job.Job) time.Time {
+			limit := cmp.Or(within, defaultLimit(j))
+			return deadline(j, limit)
+		},
 	}
-	gauge("locker_job_deadline_timestamp_seconds", "Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.",
-		func(j job.Job) time.Time { return deadline(j, cmp.Or(within, defaultLimit(j))) })
+	deadlines.write(&text, jobs, now)
+
+	// A user who may read only a job's tick can't tell when its run finished. Warn in a comment,
+	// because cron would mail standard error after every run.
 	for _, j := range jobs {
-		// Warn in a comment, because cron would mail standard error after every run.
-		if j.Denied > 1 {
+		onlyTick := j.Denied >= keys.RecordKeys-1
+		if onlyTick {
 			text.WriteString("# " + missingPermission(j) + "\n")
 		}
 	}
-	gauge("locker_job_finished_timestamp_seconds", "Unix time of the job's last successful run, or 0 if unknown.", job.Job.End)
+
+	finished := gauge{
+		name:   "locker_job_finished_timestamp_seconds",
+		help:   "Unix time of the job's last successful run, or 0 if unknown.",
+		timeOf: job.Job.End,
+	}
+	finished.write(&text, jobs, now)
 	return text.String()
+}
+
+// A gauge is a metric with one timestamp per job.
+type gauge struct {
+	name   string
+	help   string
+	timeOf func(job.Job) time.Time // returns zero if the time is unknown
+}
+
+// write appends the gauge's header and one sample per job to text.
+func (g gauge) write(text *strings.Builder, jobs []job.Job, now time.Time) {
+	fmt.Fprintf(text, "# HELP %s %s\n# TYPE %[1]s gauge\n", g.name, g.help)
+	for _, j := range jobs {
+		t := g.timeOf(j)
+		wrongClock := j.End().Sub(now) > keys.MaxAhead // the last success is in the future
+		if t.IsZero() || wrongClock {
+			t = time.Unix(0, 0) // so that an alert fires
+		}
+
+		label := labelEscaper.Replace(show.Text(j.Name))
+		fmt.Fprintf(text, "%s{lock=\"%s\"} %d\n", g.name, label, t.Unix())
+	}
 }
