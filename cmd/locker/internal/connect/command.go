@@ -13,12 +13,10 @@ import (
 // includes the connection flags, because the shell that runs it may default to another cluster, but
 // it never contains the password. subcommand may include flags.
 func (c *Settings) Command(subcommand, name string) string {
-	words := []string{"locker", subcommand, "-endpoints", show.Word(cmp.Or(string(c.endpoints), defaultEndpoints))}
-	for _, file := range [][2]string{{"-cacert", c.cacert}, {"-cert", c.cert}, {"-key", c.key}} {
-		if path, err := filepath.Abs(file[1]); file[1] != "" && err == nil {
-			words = append(words, file[0], show.Word(path))
-		}
-	}
+	words := []string{"locker", subcommand, "-endpoints", show.Word(c.endpoints.orDefault())}
+	words = appendFileFlag(words, "-cacert", c.cacert)
+	words = appendFileFlag(words, "-cert", c.cert)
+	words = appendFileFlag(words, "-key", c.key)
 	if !c.insecure {
 		words = append(words, "-insecure-transport=false")
 	}
@@ -28,32 +26,59 @@ func (c *Settings) Command(subcommand, name string) string {
 	if user, _ := splitUser(c.user, c.password); user != "" {
 		words = append(words, "-user", show.Word(user))
 	}
+
 	if strings.HasPrefix(name, "-") {
-		words = append(words, "--")
+		words = append(words, "--") // or the name would be parsed as a flag
 	}
-	return strings.Join(append(words, show.Word(name)), " ")
+	words = append(words, show.Word(name))
+	return strings.Join(words, " ")
 }
 
-// credentials returns the user and password to authenticate with. A missing password, as in the
-// output of [Settings.Command], comes from ETCDCTL_USER or else from the configuration file. A
-// stored password is used only for the user it belongs to, and the file's only for the file's
-// endpoints.
+// appendFileFlag appends a flag with a file's absolute path, which works in any directory. It omits
+// the flag if file is empty or has no absolute path.
+func appendFileFlag(words []string, flagName, file string) []string {
+	path, err := filepath.Abs(file)
+	if file == "" || err != nil {
+		return words
+	}
+	return append(words, flagName, show.Word(path))
+}
+
+// credentials returns the user and password to authenticate with.
 func (c *Settings) credentials() (user, password string) {
-	if user, password = splitUser(c.user, c.password); user == "" || password != "" {
+	user, password = splitUser(c.user, c.password)
+	if user == "" || password != "" {
 		return user, password
 	}
-	if name, password := splitUser(os.Getenv("ETCDCTL_USER"), ""); name == user && password != "" {
-		return user, password
+
+	// The password is missing, as in the output of Settings.Command. Look for one that is stored
+	// for the same user.
+	envUser, envPassword := splitUser(os.Getenv("ETCDCTL_USER"), "")
+	if envUser == user && envPassword != "" {
+		return user, envPassword
 	}
+	return user, c.passwordFromFile(user)
+}
+
+// passwordFromFile returns the configuration file's password for user at c's endpoints. It returns
+// "" if there is none, or if the file is invalid.
+func (c *Settings) passwordFromFile(user string) string {
 	file, err := c.readConfig()
-	var stored endpoints
-	if err != nil || stored.Set(cmp.Or(file.variables["ETCDCTL_ENDPOINTS"], defaultEndpoints)) != nil || stored != cmp.Or(c.endpoints, defaultEndpoints) {
-		return user, ""
+	if err != nil {
+		return ""
 	}
-	if name, password := splitUser(file.variables["ETCDCTL_USER"], file.variables["ETCDCTL_PASSWORD"]); name == user {
-		return user, password
+
+	var fileEndpoints endpoints
+	err = fileEndpoints.Set(cmp.Or(file.variables["ETCDCTL_ENDPOINTS"], defaultEndpoints))
+	if err != nil || string(fileEndpoints) != c.endpoints.orDefault() {
+		return "" // the password must not be sent to another cluster
 	}
-	return user, ""
+
+	fileUser, password := splitUser(file.variables["ETCDCTL_USER"], file.variables["ETCDCTL_PASSWORD"])
+	if fileUser != user {
+		return ""
+	}
+	return password
 }
 
 // splitUser splits NAME:PASSWORD, unless the password is given separately.

@@ -53,8 +53,10 @@ func readConfig() (c config, err error) {
 	}
 
 	hasPassword := c.variables["ETCDCTL_PASSWORD"] != "" || strings.Contains(c.variables["ETCDCTL_USER"], ":")
-	if hasPassword && mode&0o004 != 0 && runtime.GOOS != "windows" {
-		return c, exit.Usagef("%s contains a password but is world-readable; to fix this, run: chmod o= %[1]s", c.path)
+	worldReadable := mode&0o004 != 0 && runtime.GOOS != "windows" // Windows has no such mode bit
+	if hasPassword && worldReadable {
+		return c, exit.Usagef("%s contains a password but is world-readable; "+
+			"to fix this, run: chmod o= %[1]s", c.path)
 	}
 	return c, nil
 }

@@ -25,12 +25,17 @@ func checkKeys(assignments []assignment) error {
 
 	var unknown []string
 	for _, a := range assignments {
-		if a.value != "" && !used[a.name] && !unusedKey.MatchString(a.name) {
+		if a.value == "" {
+			continue // sets nothing, however it is spelled
+		}
+		if !used[a.name] && !unusedKey.MatchString(a.name) {
 			unknown = append(unknown, fmt.Sprintf("line %d: unknown key %s", a.line, a.name))
 		}
 	}
 	if len(unknown) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%s; the file sets no endpoints, so correct the key, or add ETCDCTL_ENDPOINTS=%s to use the default", strings.Join(unknown, "; "), defaultEndpoints)
+	return fmt.Errorf("%s; the file sets no endpoints, "+
+		"so correct the key, or add ETCDCTL_ENDPOINTS=%s to use the default",
+		strings.Join(unknown, "; "), defaultEndpoints)
 }

@@ -51,11 +51,15 @@ func parseConfig(text string) (assignments []assignment, err error) {
 		if match == nil || match[2] == "=" {
 			return nil, fmt.Errorf("line %d is not of the form NAME=VALUE", number)
 		}
+
+		name := match[1]
 		value, ok := parseValue(match[2])
 		if !ok {
-			return nil, fmt.Errorf("line %d: write the value of %s in single quotes; if it contains a single quote, use double quotes and put \\ before each of \"\\$`", number, match[1])
+			return nil, fmt.Errorf("line %d: write the value of %s in single quotes; "+
+				"if it contains a single quote, use double quotes and put \\ before each of \"\\$`",
+				number, name)
 		}
-		assignments = append(assignments, assignment{number, match[1], value})
+		assignments = append(assignments, assignment{line: number, name: name, value: value})
 	}
 	return assignments, nil
 }
@@ -63,15 +67,18 @@ func parseConfig(text string) (assignments []assignment, err error) {
 // parseValue parses the text after the equals sign. As in a shell, # starts a comment only after a
 // space and outside quotes.
 func parseValue(text string) (value string, ok bool) {
-	if value, ok = unquote(strings.TrimLeft(text, " \t")); ok {
+	if value, ok := unquote(strings.TrimLeft(text, " \t")); ok {
 		return value, true
 	}
-	for _, at := range commentStart.FindAllStringIndex(text, maxComments) {
-		before, comment := strings.TrimLeft(text[:at[0]], " \t"), text[at[1]:]
+
+	// The text may end in a comment, which starts at the first # that follows a complete value.
+	for _, bounds := range commentStart.FindAllStringIndex(text, maxComments) {
+		before := strings.TrimLeft(text[:bounds[0]], " \t")
+		comment := text[bounds[1]:]
 		if before == "" && comment != "" && comment[0] != ' ' {
 			break // in "NAME = #abc", #abc may be the value
 		}
-		if value, ok = unquote(before); ok {
+		if value, ok := unquote(before); ok {
 			return value, true
 		}
 	}
@@ -82,25 +89,44 @@ func parseValue(text string) (value string, ok bool) {
 // shell would expand it.
 func unquote(value string) (text string, ok bool) {
 	if value == "" || show.IsWord(value) {
-		return value, true
+		return value, true // needs no quotes
 	}
-	quote, last := value[0], len(value)-1
-	if last == 0 || value[last] != quote || quote != '\'' && quote != '"' {
-		return "", false
+
+	quote := value[0]
+	last := len(value) - 1
+	if last == 0 || value[last] != quote {
+		return "", false // no closing quote
 	}
-	value = value[1:last]
-	if quote == '\'' {
-		return value, !strings.Contains(value, "'")
+
+	inner := value[1:last]
+	switch quote {
+	case '\'':
+		return inner, !strings.Contains(inner, "'") // single quotes have no escapes
+	case '"':
+		return unescape(inner)
 	}
-	const special = "\"\\$`" // a backslash before any other character is literal
+	return "", false
+}
+
+// unescape removes the backslash escapes from the text between double quotes. ok is false if a
+// shell would expand the text, or would end the quotes elsewhere.
+func unescape(quoted string) (text string, ok bool) {
+	isSpecial := func(c byte) bool { return strings.IndexByte("\"\\$`", c) >= 0 }
+
 	var b strings.Builder
-	for i := 0; i < len(value); i++ {
-		if value[i] == '\\' && i+1 < len(value) && strings.IndexByte(special, value[i+1]) >= 0 {
-			i++
-		} else if value[i] != '\\' && strings.IndexByte(special, value[i]) >= 0 || i+1 == len(value) && value[i] == '\\' {
+	for i := 0; i < len(quoted); i++ {
+		switch {
+		case quoted[i] == '\\':
+			if i+1 == len(quoted) {
+				return "", false // it would escape the closing quote
+			}
+			if isSpecial(quoted[i+1]) { // a backslash before any other character is literal
+				i++
+			}
+		case isSpecial(quoted[i]):
 			return "", false
 		}
-		b.WriteByte(value[i])
+		b.WriteByte(quoted[i])
 	}
 	return b.String(), true
 }

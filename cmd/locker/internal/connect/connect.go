@@ -1,7 +1,6 @@
 package connect
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -30,22 +29,32 @@ type Conn struct {
 }
 
 // NewConn returns a [Conn] that wraps an existing client.
-func (c *Settings) NewConn(locks locker.Client) *Conn { return &Conn{c, locks, etcd.Inside(locks)} }
+func (c *Settings) NewConn(locks locker.Client) *Conn {
+	return &Conn{Settings: c, Locks: locks, Etcd: etcd.Inside(locks)}
+}
 
 // Connect opens a connection that lasts until ctx is done. The caller must close it before then.
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
+	// Build the configuration only once, because the files that it reads may be pipes.
 	if c.client == nil {
-		var err error
-		if c.client, err = c.clientConfig(); err != nil {
+		shared, err := c.clientConfig()
+		if err != nil {
 			return nil, err
 		}
+		c.client = shared
 	}
+
+	// The caller may raise DialTimeout between attempts. A negative one counts as unset.
 	config := *c.client
 	config.DialTimeout = max(0, time.Duration(c.DialTimeout))
+
 	locks, err := locker.NewFromConfig(ctx, config, int64(ttl.Seconds()), c.options()...)
 	if err != nil {
 		// Unwrap the error, because Explain adds the endpoints itself.
-		return nil, c.Explain(cmp.Or(errors.Unwrap(err), err))
+		if cause := errors.Unwrap(err); cause != nil {
+			err = cause
+		}
+		return nil, c.Explain(err)
 	}
 	return c.NewConn(locks), nil
 }
@@ -53,17 +62,19 @@ func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error
 // clientConfig returns the configuration that all connections share. That includes the dialer, so
 // that a retry can use the result of a slow DNS lookup.
 func (c *Settings) clientConfig() (*clientv3.Config, error) {
-	endpoints := strings.Split(cmp.Or(string(c.endpoints), defaultEndpoints), ",")
+	endpoints := strings.Split(c.endpoints.orDefault(), ",")
 	config := clientv3.Config{Endpoints: endpoints}
 	config.DialOptions = append(config.DialOptions, etcd.NewDialer())
 
 	config.Username, config.Password = c.credentials()
 	if config.Username != "" && config.Password == "" {
-		return nil, exit.Usagef("user %q requires a password; use --user NAME:PASSWORD or set ETCDCTL_PASSWORD", config.Username)
+		return nil, exit.Usagef("user %q requires a password; use --user NAME:PASSWORD or set ETCDCTL_PASSWORD",
+			config.Username)
 	}
 
 	isHTTPS := func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") }
-	if !c.insecure || c.cacert != "" || c.cert != "" || slices.ContainsFunc(endpoints, isHTTPS) {
+	impliesTLS := c.cacert != "" || c.cert != "" || slices.ContainsFunc(endpoints, isHTTPS)
+	if !c.insecure || impliesTLS {
 		config.TLS = &tls.Config{InsecureSkipVerify: c.skipVerify}
 	}
 	if err := locker.UseCertificates(&config, c.cacert, c.cert, c.key); err != nil {
@@ -80,7 +91,8 @@ func (c *Settings) LoginTimeout() cli.Duration { return max(c.DialTimeout, c.Tim
 func (c *Settings) options() []locker.Option {
 	options := []locker.Option{locker.WithTimeout(time.Duration(c.Timeout))}
 	if os.Getenv("LOCKER_DEBUG") == "1" {
-		options = append(options, locker.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))))
+		handler := slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug})
+		options = append(options, locker.WithLogger(slog.New(handler)))
 	} else if c.ReportMembers {
 		options = append(options, locker.WithLogger(slog.New(memberLog{})))
 	}
@@ -94,29 +106,46 @@ func (c *Conn) Close() error { return c.Locks.Close() }
 // troubleshooting advice. It returns other errors unchanged.
 func (c *Settings) Explain(err error) error {
 	status := exit.StatusOf(err)
-	if status != exit.Unreachable && !(status == exit.Other && errors.Is(err, context.DeadlineExceeded)) {
+	onlyTimedOut := status == exit.Other && errors.Is(err, context.DeadlineExceeded)
+	if status != exit.Unreachable && !onlyTimedOut {
 		return err
 	}
-	endpoints := cmp.Or(string(c.endpoints), defaultEndpoints)
-	if c.file != "" {
-		endpoints += " (set in " + c.file + ")"
-	}
-	text := "etcd is not responding at " + endpoints
-	if last := etcd.LastAttempt(err); last != nil {
-		text += ": " + last.Error()
-		if strings.Contains(text, "http2: frame too large") || strings.Contains(text, "missing selected ALPN") {
-			text = "found a web server instead of etcd at " + endpoints + "; check the port"
-		}
-	} else if c.endpoints != "" {
-		text += "; check the network and that the cluster has quorum"
-		if c.user != "" {
-			text += "; if many clients authenticate at the same time, increase --dial-timeout (currently " + c.LoginTimeout().String() + ")"
-		}
-	}
+
+	text := c.describeUnreachable(err)
 	if c.endpoints == "" {
 		text = "no endpoints configured, and " + text + "\n" +
-			"Set the endpoints with --endpoints, ETCDCTL_ENDPOINTS or " + configFile + ". To start a local etcd, run this in a clone of the locker repository:\n" +
+			"Set the endpoints with --endpoints, ETCDCTL_ENDPOINTS or " + configFile + ". " +
+			"To start a local etcd, run this in a clone of the locker repository:\n" +
 			"  go run -C tests go.etcd.io/etcd/server/v3"
 	}
 	return exit.Failure{Status: exit.Unreachable, Text: text, Transient: true}
+}
+
+// describeUnreachable says where etcd didn't respond, followed by the cause if err has one, or else
+// by what to check.
+func (c *Settings) describeUnreachable(err error) string {
+	where := c.endpoints.orDefault()
+	if c.file != "" {
+		where += " (set in " + c.file + ")"
+	}
+	text := "etcd is not responding at " + where
+
+	if cause := etcd.LastAttempt(err); cause != nil {
+		text += ": " + cause.Error()
+		// These are gRPC's errors for a server that doesn't speak HTTP/2, without and with TLS.
+		if strings.Contains(text, "http2: frame too large") || strings.Contains(text, "missing selected ALPN") {
+			return "found a web server instead of etcd at " + where + "; check the port"
+		}
+		return text
+	}
+	if c.endpoints == "" {
+		return text // Explain advises setting the endpoints instead
+	}
+
+	text += "; check the network and that the cluster has quorum"
+	if c.user != "" {
+		text += "; if many clients authenticate at the same time, " +
+			"increase --dial-timeout (currently " + c.LoginTimeout().String() + ")"
+	}
+	return text
 }

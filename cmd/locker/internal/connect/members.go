@@ -19,7 +19,9 @@ func (memberLog) Handle(_ context.Context, r slog.Record) error {
 	parts := []string{strings.TrimPrefix(r.Message, "locker: ")}
 	aboutMember := false
 	for attr := range r.Attrs {
-		aboutMember = aboutMember || attr.Key == "member"
+		if attr.Key == "member" {
+			aboutMember = true
+		}
 		parts = append(parts, show.Text(attr.Value.String()))
 	}
 

@@ -3,6 +3,7 @@
 package connect
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
@@ -45,19 +46,27 @@ type endpoints string
 
 func (e *endpoints) String() string { return string(*e) }
 
+// orDefault returns the list, or the default endpoint if none was set.
+func (e *endpoints) orDefault() string { return cmp.Or(string(*e), defaultEndpoints) }
+
+// Set implements [flag.Value]. It validates and normalizes each endpoint.
 func (e *endpoints) Set(text string) error {
 	// Like etcdctl, ignore a trailing comma.
-	all := strings.Split(strings.TrimSuffix(strings.TrimSpace(text), ","), ",")
-	for i := range all {
-		var err error
-		if all[i], err = parseEndpoint(strings.TrimSpace(all[i])); err != nil {
+	list := strings.TrimSuffix(strings.TrimSpace(text), ",")
+
+	var parsed []string
+	for item := range strings.SplitSeq(list, ",") {
+		endpoint, err := parseEndpoint(strings.TrimSpace(item))
+		if err != nil {
 			if strings.Contains(text, "@") { // err may quote a password
 				return errCredentials
 			}
 			return err
 		}
+		parsed = append(parsed, endpoint)
 	}
-	*e = endpoints(strings.Join(all, ","))
+
+	*e = endpoints(strings.Join(parsed, ","))
 	return nil
 }
 
@@ -75,9 +84,11 @@ func Redact(err error) error {
 // parseEndpoint validates an endpoint and returns it in a form that the etcd client can dial.
 func parseEndpoint(endpoint string) (string, error) {
 	scheme, address, hasScheme := strings.Cut(endpoint, "://")
+	isSocket := scheme == "unix" || scheme == "unixs" ||
+		strings.HasPrefix(endpoint, "unix:") || strings.HasPrefix(endpoint, "unixs:")
 	switch {
-	case scheme == "unix", scheme == "unixs", strings.HasPrefix(endpoint, "unix:"), strings.HasPrefix(endpoint, "unixs:"):
-		return endpoint, nil
+	case isSocket:
+		return endpoint, nil // has no port to validate
 	case !hasScheme:
 		address = endpoint
 	case scheme != "http" && scheme != "https":
@@ -101,66 +112,109 @@ func parseEndpoint(endpoint string) (string, error) {
 	return endpoint, nil
 }
 
+// The defaults of -dial-timeout and -command-timeout, which are the same as etcdctl's. A request
+// that is sent as the etcd leader fails has to wait for an election, so it succeeds only if the
+// command timeout is well above etcd's election timeout, which is 1 s by default.
+const (
+	defaultDialTimeout    = 2 * time.Second
+	defaultCommandTimeout = 5 * time.Second
+)
+
 // Flags returns flags that set c. Their defaults are c's current values.
 func (c *Settings) Flags() *flag.FlagSet {
+	// The first call initializes c. Later ones keep what has been set, because connection flags may
+	// come both before and after the subcommand.
 	if c.given == nil {
-		*c = Settings{insecure: true, DialTimeout: cli.Duration(2 * time.Second), Timeout: cli.Duration(5 * time.Second), given: map[string]bool{}}
-		c.readConfig = sync.OnceValues(readConfig)
+		*c = Settings{
+			insecure:    true,
+			DialTimeout: cli.Duration(defaultDialTimeout),
+			Timeout:     cli.Duration(defaultCommandTimeout),
+			given:       map[string]bool{},
+			readConfig:  sync.OnceValues(readConfig),
+		}
 	}
-	f := cli.NewFlagSet()
-	f.Var(&c.endpoints, "endpoints", "comma-separated `addresses` of etcd members (default "+defaultEndpoints+")")
-	f.StringVar(&c.cacert, "cacert", c.cacert, "CA bundle `file` for verifying server certificates")
-	f.StringVar(&c.cert, "cert", c.cert, "client certificate `file` for mutual TLS")
-	f.StringVar(&c.key, "key", c.key, "private key `file` for the client certificate")
-	f.StringVar(&c.user, "user", c.user, "etcd user to authenticate as: `name[:password]`")
-	f.StringVar(&c.password, "password", c.password, "`password` for -user; if set, the user name may contain a colon")
-	f.BoolVar(&c.insecure, "insecure-transport", c.insecure, "disable TLS unless -cacert, -cert or an https endpoint is given (default true)")
-	f.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify, "skip verification of server certificates")
-	f.Var(&c.DialTimeout, "dial-timeout", "`time` to log in, if more is needed")
-	f.Var(&c.Timeout, "command-timeout", "maximum `time` for each etcd request; 0 uses the default")
-	f.VisitAll(func(f *flag.Flag) { cli.OnSet(f, func(string) { c.given[f.Name] = true }) })
-	return f
+
+	flags := cli.NewFlagSet()
+	flags.Var(&c.endpoints, "endpoints",
+		"comma-separated `addresses` of etcd members (default "+defaultEndpoints+")")
+	flags.StringVar(&c.cacert, "cacert", c.cacert, "CA bundle `file` for verifying server certificates")
+	flags.StringVar(&c.cert, "cert", c.cert, "client certificate `file` for mutual TLS")
+	flags.StringVar(&c.key, "key", c.key, "private key `file` for the client certificate")
+	flags.StringVar(&c.user, "user", c.user, "etcd user to authenticate as: `name[:password]`")
+	flags.StringVar(&c.password, "password", c.password,
+		"`password` for -user; if set, the user name may contain a colon")
+	flags.BoolVar(&c.insecure, "insecure-transport", c.insecure,
+		"disable TLS unless -cacert, -cert or an https endpoint is given (default true)")
+	flags.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify,
+		"skip verification of server certificates")
+	flags.Var(&c.DialTimeout, "dial-timeout", "`time` to log in, if more is needed")
+	flags.Var(&c.Timeout, "command-timeout", "maximum `time` for each etcd request; 0 uses the default")
+
+	// Complete must not override a flag that has been set.
+	flags.VisitAll(func(f *flag.Flag) {
+		cli.OnSet(f, func(string) { c.given[f.Name] = true })
+	})
+	return flags
 }
 
 // Complete fills in the flags that the command line omits from etcdctl's environment variables. If
-// the endpoints are still unset, it also reads the configuration file. The file is ignored when the
-// endpoints come from elsewhere, because it may describe another cluster, and its password must not
-// be sent to this one.
+// the endpoints are still unset, it also reads the configuration file.
 func (c *Settings) Complete() error {
-	if err := c.setFrom(os.Getenv, ""); err != nil || c.given["endpoints"] {
+	if err := c.setFrom(os.Getenv, ""); err != nil {
 		return err
 	}
+	if c.given["endpoints"] {
+		// The file may describe another cluster, and its password must not be sent to this one.
+		return nil
+	}
+
 	file, err := c.readConfig()
 	if err != nil {
 		return err
 	}
-	variables := maps.Clone(file.variables)
-	if c.given["user"] { // the file's password belongs to another user
-		delete(variables, "ETCDCTL_PASSWORD")
+	variables := maps.Clone(file.variables) // readConfig returns the same map every time
+	if c.given["user"] {
+		delete(variables, "ETCDCTL_PASSWORD") // the file's password belongs to another user
 	}
-	switch err := c.setFrom(func(name string) string { return variables[name] }, file.path+": "); {
-	case err != nil:
+	lookup := func(name string) string { return variables[name] }
+	if err := c.setFrom(lookup, file.path+": "); err != nil {
 		return err
-	case c.given["endpoints"]:
-		c.file = file.path
-	case os.Getenv("ETCDCTL_DISCOVERY_SRV") != "": // the default endpoint may be another cluster
-		return exit.Usagef("ETCDCTL_DISCOVERY_SRV is not supported; list the etcd members in --endpoints or ETCDCTL_ENDPOINTS")
+	}
+	if c.given["endpoints"] {
+		c.file = file.path // for error messages
+		return nil
+	}
+
+	// That leaves the default endpoint, which may not be the cluster that discovery would find.
+	if os.Getenv("ETCDCTL_DISCOVERY_SRV") != "" {
+		return exit.Usagef("ETCDCTL_DISCOVERY_SRV is not supported; " +
+			"list the etcd members in --endpoints or ETCDCTL_ENDPOINTS")
 	}
 	return nil
 }
 
-func (c *Settings) setFrom(variable func(name string) string, source string) (err error) {
-	c.Flags().VisitAll(func(f *flag.Flag) {
+// setFrom sets each flag that is still unset to the value that lookup returns for its variable. It
+// stops at the first invalid value, and returns an error that begins with errPrefix.
+func (c *Settings) setFrom(lookup func(name string) string, errPrefix string) error {
+	var flags []*flag.Flag
+	c.Flags().VisitAll(func(f *flag.Flag) { flags = append(flags, f) })
+
+	for _, f := range flags {
 		name := variableOf(f)
-		if value := variable(name); value != "" && !c.given[f.Name] && err == nil {
-			if e := f.Value.Set(value); errors.Is(e, errCredentials) {
-				err = exit.Usagef("%s%s: %v", source, name, e)
-			} else if e != nil {
-				err = exit.Usagef("%s%s=%q: %v", source, name, value, e)
-			}
+		value := lookup(name)
+		if value == "" || c.given[f.Name] {
+			continue
 		}
-	})
-	return err
+
+		err := f.Value.Set(value)
+		if errors.Is(err, errCredentials) { // the value may contain a password, so don't quote it
+			return exit.Usagef("%s%s: %v", errPrefix, name, err)
+		}
+		if err != nil {
+			return exit.Usagef("%s%s=%q: %v", errPrefix, name, value, err)
+		}
+	}
+	return nil
 }
 
 // variableOf returns the name of the environment variable for a connection flag.
