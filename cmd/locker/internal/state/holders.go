@@ -76,54 +76,93 @@ func AsShown(all []keys.Holder) (list []Holder) {
 		name, isRW := keys.RWLockOf(all[0].Name)
 		if !isRW {
 			h := Holder{Holder: all[0], Waiting: len(all[0].Waiters)}
-			// A Share replica's value starts with the partition count, so strip that.
-			if of, ok := strings.CutSuffix(h.Semaphore, keys.Replicas("")); ok {
-				if _, _, value, ok := keys.ParseWaiter(keys.SlotQueue(of), h.Value); ok {
-					h.Value = value
-				}
-			}
-			list, all = append(list, h), all[1:]
+			h.Value = shownValue(all[0])
+			list = append(list, h)
+			all = all[1:]
 			continue
 		}
-		end := slices.IndexFunc(all, func(h keys.Holder) bool { return !strings.HasPrefix(h.Name, keys.RWKeys(name)) })
+
+		// The keys of a read-write lock only make sense together. They are adjacent, because the
+		// input is sorted.
+		prefix := keys.RWKeys(name)
+		end := slices.IndexFunc(all, func(h keys.Holder) bool { return !strings.HasPrefix(h.Name, prefix) })
 		if end < 0 {
 			end = len(all)
 		}
-		list, all = append(list, rwHolders(name, all[:end])...), all[end:]
+		list = append(list, rwHolders(name, all[:end])...)
+		all = all[end:]
 	}
 	return list
 }
 
-// rwHolders returns the holders of a read-write lock in acquisition order. A client that holds the
-// door may still be waiting: a writer waits for earlier readers, and a reader holds the door only
-// briefly on its way in. Such a client is listed as the first waiter, and the door as having no
-// holder.
+// shownValue returns a lock's value, without the partition count if the lock is a Share replica.
+func shownValue(h keys.Holder) string {
+	share, isReplica := strings.CutSuffix(h.Semaphore, keys.Replicas(""))
+	if !isReplica {
+		return h.Value
+	}
+
+	// A replica's value starts with a count, like that of an entry in a semaphore's queue.
+	if _, _, value, ok := keys.ParseWaiter(keys.SlotQueue(share), h.Value); ok {
+		return value
+	}
+	return h.Value
+}
+
+// rwHolders returns the holders of a read-write lock in acquisition order, given all its keys
+// sorted by name.
 func rwHolders(name string, all []keys.Holder) (list []Holder) {
-	first := int64(math.MaxInt64) // the lowest token among the readers
+	door := keys.Door(name)
+	firstReader := int64(math.MaxInt64) // the lowest token among the readers
 	for _, h := range all {
-		if h.Name != keys.Door(name) {
-			first = min(first, h.Token)
+		if h.Name != door {
+			firstReader = min(firstReader, h.Token)
 		}
 	}
-	writes, waiting := false, 0
+
+	writerHolds := false
+	waiting := 0
 	for _, h := range all { // the door sorts before the reader keys
-		mode := Reading
-		if h.Name == keys.Door(name) {
-			atDoor := keys.Waiter{Value: h.Value, Lease: h.Lease, Since: h.Token}
-			mode, h.Value = ModeOf(h.Value)
-			if writes = mode == Writing && h.Token < first; !writes && mode != "" {
-				h.Waiters = slices.Insert(h.Waiters, 0, atDoor)
-				h.Value, h.Token, h.Lease, mode = "", 0, 0, ""
-			}
-		} else if writes { // this reader will see the writer and back off
-			continue
+		switch {
+		case h.Name == door:
+			h = shownDoor(h, firstReader)
+			writerHolds = h.Mode == Writing
+		case writerHolds:
+			continue // this reader will see the writer and back off
+		default:
+			h.Mode = Reading
 		}
-		waiting += len(h.Waiters) // only the door has waiters
-		h.RWLock, h.Mode = name, mode
+
+		h.RWLock = name
+		waiting += len(h.Waiters) // only the door has waiters, but every holder shows their number
 		list = append(list, Holder{Holder: h, Waiting: waiting})
 	}
+
 	slices.SortFunc(list, func(a, b Holder) int { return cmp.Compare(a.Token, b.Token) })
 	return list
+}
+
+// shownDoor converts a read-write lock's door for display. The result's Mode is Writing if a writer
+// holds the lock, and empty otherwise. firstReader is the lowest token among the lock's readers.
+func shownDoor(door keys.Holder, firstReader int64) keys.Holder {
+	mode, value := ModeOf(door.Value)
+	writerHolds := mode == Writing && door.Token < firstReader
+	noClient := mode == "" // the door is free, or was overwritten, as in a forced release
+	if writerHolds || noClient {
+		door.Mode = mode
+		door.Value = value
+		return door
+	}
+
+	// The client at the door is still waiting: a writer waits for earlier readers, and a reader
+	// holds the door only briefly on its way in. List it as the first waiter, and the door as free.
+	atDoor := keys.Waiter{Value: door.Value, Lease: door.Lease, Since: door.Token}
+	door.Waiters = slices.Insert(door.Waiters, 0, atDoor)
+	door.Mode = ""
+	door.Value = ""
+	door.Token = 0
+	door.Lease = 0
+	return door
 }
 
 // IsPlain reports whether the lock's key has no lease, in which case no client holds the lock and

@@ -18,6 +18,12 @@ import (
 // jobReadConcurrency is how many jobs are read concurrently if they can't be read in batches.
 const jobReadConcurrency = 32
 
+// These are the numbers of keys that a user with limited permissions may read from a job's record.
+const (
+	tickOnly   = 1
+	tickAndRun = 2
+)
+
 // Job reads one job. If the job has no record, the result's Record is zero.
 func Job(ctx context.Context, c *connect.Conn, name string) (job.Job, error) {
 	jobs, err := Jobs(ctx, c, name)
@@ -34,6 +40,8 @@ func Jobs(ctx context.Context, c *connect.Conn, names ...string) ([]job.Job, err
 	if exit.StatusOf(err) != exit.NoPermission {
 		return jobs, err
 	}
+
+	// Permissions may differ from job to job, so read each one separately.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	jobs = make([]job.Job, len(names))
@@ -41,47 +49,75 @@ func Jobs(ctx context.Context, c *connect.Conn, names ...string) ([]job.Job, err
 		if ctx.Err() != nil {
 			return
 		}
-		// Starting with two keys costs one denial per job, whichever permissions are missing.
-		read, err := readJobs(ctx, c, 2, names[i])
-		if exit.StatusOf(err) == exit.NoPermission {
-			read, err = readJobs(ctx, c, 1, names[i])
-		} else if err == nil && len(names) > 1 { // the batch may have been denied for another job
-			if all, errAll := readJobs(ctx, c, keys.RecordKeys, names[i]); exit.StatusOf(errAll) != exit.NoPermission {
-				read, err = all, errAll
-			}
-		}
+		j, err := readPermitted(ctx, c, names[i], len(names))
 		if err != nil {
-			cancel(err)
+			cancel(err) // the first error stops the other reads
 			return
 		}
-		jobs[i] = read[0]
+		jobs[i] = j
 	})
 	return jobs, context.Cause(ctx)
 }
 
-// readJobs reads the first n keys of each job's record.
-func readJobs(ctx context.Context, c *connect.Conn, n int, names ...string) ([]job.Job, error) {
-	var all []string
-	for _, name := range names {
-		all = append(all, keys.OfJob(name)[:n]...)
+// readPermitted reads as much of a job's record as the user may, after etcd has denied a read of
+// batchSize whole records that included this one.
+func readPermitted(ctx context.Context, c *connect.Conn, name string, batchSize int) (job.Job, error) {
+	// Starting with two keys costs one denial per job, whichever permissions are missing.
+	partial, err := readJob(ctx, c, tickAndRun, name)
+	if exit.StatusOf(err) == exit.NoPermission {
+		return readJob(ctx, c, tickOnly, name)
 	}
-	kvs, err := c.Etcd.ReadKeys(ctx, all...)
+	if err != nil {
+		return job.Job{}, err
+	}
+	if batchSize == 1 {
+		return partial, nil // etcd has already denied this job's whole record
+	}
+
+	// The batch may have been denied for another job.
+	whole, err := readJob(ctx, c, keys.RecordKeys, name)
+	if exit.StatusOf(err) == exit.NoPermission {
+		return partial, nil
+	}
+	return whole, err
+}
+
+// readJob is [readJobs] for a single job.
+func readJob(ctx context.Context, c *connect.Conn, keyCount int, name string) (job.Job, error) {
+	jobs, err := readJobs(ctx, c, keyCount, name)
+	if err != nil {
+		return job.Job{}, err
+	}
+	return jobs[0], nil
+}
+
+// readJobs reads the first keyCount keys of each job's record, and marks the others as denied.
+func readJobs(ctx context.Context, c *connect.Conn, keyCount int, names ...string) ([]job.Job, error) {
+	var wanted []string
+	for _, name := range names {
+		wanted = append(wanted, keys.OfJob(name)[:keyCount]...)
+	}
+
+	kvs, err := c.Etcd.ReadKeys(ctx, wanted...)
 	if err != nil {
 		what := fmt.Sprintf("%d jobs", len(names))
 		if len(names) == 1 {
-			what = show.Text(all[0])
+			what = show.Text(wanted[0])
 		}
 		return nil, fmt.Errorf("read %s: %w", what, c.Explain(err))
 	}
-	k := Keyspace{KVs: make(map[string]*mvccpb.KeyValue, len(kvs))}
-	k.Add(kvs)
+	found := Keyspace{KVs: make(map[string]*mvccpb.KeyValue, len(kvs))}
+	found.Add(kvs)
+
 	jobs := make([]job.Job, len(names))
 	for i, name := range names {
-		j, ok := job.Parse(name, k.KVs)
+		j, ok := job.Parse(name, found.KVs)
 		if !ok {
-			return nil, exit.Failure{Status: exit.Other, Text: fmt.Sprintf("key %q does not contain a completed tick: another program uses it", keys.Tick(name))}
+			text := fmt.Sprintf("key %q does not contain a completed tick: another program uses it",
+				keys.Tick(name))
+			return nil, exit.Failure{Status: exit.Other, Text: text}
 		}
-		j.Denied = keys.RecordKeys - n
+		j.Denied = keys.RecordKeys - keyCount
 		jobs[i] = j
 	}
 	return jobs, nil
@@ -103,7 +139,8 @@ func JobsUnder(ctx context.Context, c *connect.Conn, prefix string) ([]job.Job, 
 		}
 		return etcd.Skip
 	})
-	k := Keyspace{Selection{Prefix: prefix}, map[string]*mvccpb.KeyValue{}}
+
+	k := Keyspace{Selection: Selection{Prefix: prefix}, KVs: map[string]*mvccpb.KeyValue{}}
 	k.Add(kvs)
 	return k.Jobs(), c.Explain(err)
 }

@@ -19,15 +19,18 @@ type Keyspace struct {
 	KVs map[string]*mvccpb.KeyValue
 }
 
-// Read returns the keys of the selected locks and jobs, including the blockers.
+// Read returns the keys of the selected locks and jobs, including the [Keyspace.Blockers].
 func Read(ctx context.Context, c *connect.Conn, s Selection) (Keyspace, error) {
 	kvs, err := c.Etcd.Scan(ctx, s.Prefix, s.Need)
-	k := Keyspace{s, make(map[string]*mvccpb.KeyValue, len(kvs))}
+	k := Keyspace{Selection: s, KVs: make(map[string]*mvccpb.KeyValue, len(kvs))}
 	k.Add(kvs)
-	if err == nil {
-		kvs, err = c.Etcd.ReadKeys(ctx, k.Blockers()...)
-		k.Add(kvs)
+	if err != nil {
+		return k, err
 	}
+
+	// The scan skips most keys without a lease, but such a key matters if clients wait for it.
+	blockers, err := c.Etcd.ReadKeys(ctx, k.Blockers()...)
+	k.Add(blockers)
 	return k, err
 }
 
@@ -35,10 +38,13 @@ func Read(ctx context.Context, c *connect.Conn, s Selection) (Keyspace, error) {
 // a key without a lease blocks the lock, and only reading the key can tell which.
 func (k Keyspace) Blockers() (names []string) {
 	for key := range k.KVs {
-		if name, queued := keys.LockOf(key); queued && k.KVs[name] == nil && !keys.IsSlotQueue(name) {
+		name, queued := keys.LockOf(key)
+		// A semaphore's queue never has a lock key with the same name.
+		if queued && k.KVs[name] == nil && !keys.IsSlotQueue(name) {
 			names = append(names, name)
 		}
 	}
+
 	slices.Sort(names)
 	return slices.Compact(names)
 }
@@ -50,46 +56,74 @@ func (k Keyspace) Add(kvs []*mvccpb.KeyValue) {
 	}
 }
 
-// Apply stores a change that a watch reported, unless a read has found a later one or the key
-// belongs to another application.
+// Apply stores a change that a watch reported.
 func (k Keyspace) Apply(e etcd.Event) {
 	key := string(e.KV.Key)
-	switch old, need := k.KVs[key], k.Need(key); {
-	case old != nil && old.ModRevision >= e.KV.ModRevision:
-	case e.Deleted:
+	old := k.KVs[key]
+	if old != nil && old.ModRevision >= e.KV.ModRevision {
+		return // a read has found this change or a later one
+	}
+	if e.Deleted {
 		delete(k.KVs, key)
-	case old != nil || need == etcd.Always || need == etcd.IfLeased && e.KV.Lease != 0:
+		return
+	}
+
+	// A watch also reports other applications' keys, so add a new key only if a scan would.
+	need := k.Need(key)
+	isLockKey := need == etcd.IfLeased && e.KV.Lease != 0
+	if old != nil || need == etcd.Always || isLockKey {
 		k.KVs[key] = e.KV
 	}
 }
 
-// Holders returns the locks, sorted by name. A key without a lease counts as a lock if clients wait
-// for it, or if the user named it.
+// Holders returns the locks, sorted by name.
 func (k Keyspace) Holders() []Holder {
 	kvs := make([]*mvccpb.KeyValue, 0, len(k.KVs))
 	for key, kv := range k.KVs {
-		if name, queued := keys.LockOf(key); k.has(name) && (kv.Lease != 0 || !queued) {
+		name, queued := keys.LockOf(key)
+		if queued && kv.Lease == 0 {
+			continue // a genuine queue entry has a lease
+		}
+		if k.has(name) {
 			kvs = append(kvs, kv)
 		}
 	}
-	all := slices.DeleteFunc(keys.Holders(kvs, ""), func(h keys.Holder) bool {
+
+	// A key without a lease counts as a lock only if clients wait for it, or if the user named it.
+	locks := keys.Holders(kvs, "")
+	locks = slices.DeleteFunc(locks, func(h keys.Holder) bool {
 		return h.Lease == 0 && len(h.Waiters) == 0 && h.Name != k.Prefix
 	})
-	return slices.DeleteFunc(AsShown(all), func(h Holder) bool { return k.pattern != nil && !k.has(h.Label()) })
+
+	holders := AsShown(locks)
+	if k.pattern == nil {
+		return holders
+	}
+	// A pattern such as *door matches a read-write lock's key, but not the name that is shown.
+	return slices.DeleteFunc(holders, func(h Holder) bool { return !k.has(h.Label()) })
 }
 
 // Jobs returns the jobs, sorted by name.
 func (k Keyspace) Jobs() (jobs []job.Job) {
 	for key := range k.KVs {
 		name, isJob := keys.JobOf(key)
-		// Each job is found by one key: its tick, or its status if it has only ever failed.
-		if !isJob || !k.has(name) || key != keys.Tick(name) && (key != keys.Status(name) || k.KVs[keys.Tick(name)] != nil) {
+		if !isJob || !k.has(name) {
 			continue
 		}
+
+		// Each job is found by one key: its tick, or its status if it has only ever failed.
+		isTick := key == keys.Tick(name)
+		isStatusWithoutTick := key == keys.Status(name) && k.KVs[keys.Tick(name)] == nil
+		if !isTick && !isStatusWithoutTick {
+			continue
+		}
+
+		// The key may belong to another program, or be left over from a job whose tick was deleted.
 		if j, ok := job.Parse(name, k.KVs); ok && j.Exists() {
 			jobs = append(jobs, j)
 		}
 	}
+
 	slices.SortFunc(jobs, func(a, b job.Job) int { return strings.Compare(a.Name, b.Name) })
 	return jobs
 }

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"time"
@@ -50,6 +49,9 @@ func (l Lifetime) String() string {
 const (
 	leaseReadTimeout     = 2 * time.Second // for reading all leases together
 	leaseReadConcurrency = 8
+
+	// etcd rounds a lease's remaining time down, so it may be up to ttlRounding more than reported.
+	ttlRounding = time.Second
 )
 
 // A Tracker follows other clients' leases over successive reads. A new etcd leader resets every
@@ -79,7 +81,45 @@ type sample struct {
 // Read returns the lifetimes of leases, omitting those that etcd doesn't report in time. It ends
 // with a linearizable read of key, which reveals any election, and returns the error of that read.
 func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids []int64) (map[int64]Lifetime, error) {
-	before := client.Term()
+	termBefore := client.Term()
+	samples := readSamples(ctx, client, ids)
+	const asPrefix = false
+	if err := client.Readable(client.Within(ctx), key, asPrefix); err != nil {
+		return nil, err
+	}
+	termAfter := client.Term()
+
+	lastTerm := t.term
+	if lastTerm == 0 { // this is the first read
+		lastTerm = termBefore
+	}
+	if termAfter != lastTerm {
+		t.elected = time.Now()
+	}
+	t.term = termAfter
+
+	sampleTerm := termAfter
+	if termAfter != termBefore {
+		sampleTerm = 0 // the samples may come from either leader
+	}
+
+	lifetimes := make(map[int64]Lifetime, len(ids))
+	leases := make(map[int64]history, len(ids))
+	for i, id := range ids {
+		h := t.leases[id] // kept for the next read if this one failed
+		if samples[i].err == nil {
+			h = h.next(samples[i], sampleTerm, t.elected)
+			h.Detached = keys.IsDetached(id)
+			lifetimes[id] = h.Lifetime
+		}
+		leases[id] = h
+	}
+	t.leases = leases // forgets the leases that are not in ids
+	return lifetimes, nil
+}
+
+// readSamples reads leases concurrently under one deadline, and returns a sample for each ID.
+func readSamples(ctx context.Context, client *etcd.Client, ids []int64) []sample {
 	samples := make([]sample, len(ids))
 	limit := etcd.Limit{Ctx: ctx, Deadline: time.Now().Add(leaseReadTimeout)}
 	syncutil.For(len(ids), leaseReadConcurrency, func(i int) {
@@ -88,54 +128,57 @@ func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids
 		s.granted, s.left, s.err = client.TimeToLive(limit, ids[i])
 		s.received = time.Now()
 	})
-	if err := client.Readable(client.Within(ctx), key, false); err != nil {
-		return nil, err
-	}
-	term := client.Term()
-	if term != cmp.Or(t.term, before) {
-		t.elected = time.Now()
-	}
-	if t.term = term; term != before {
-		term = 0 // the samples may come from either leader
-	}
-	lifetimes, leases := make(map[int64]Lifetime, len(ids)), make(map[int64]history, len(ids))
-	for i, id := range ids {
-		leases[id] = t.leases[id]
-		if samples[i].err == nil {
-			h := leases[id].next(samples[i], term, t.elected)
-			h.Detached = keys.IsDetached(id)
-			leases[id], lifetimes[id] = h, h.Lifetime
-		}
-	}
-	t.leases = leases
-	return lifetimes, nil
+	return samples
 }
 
 // next returns the history updated with a sample from the given Raft term, which is 0 if unknown.
 // elected is when the last election was noticed.
 func (h history) next(s sample, term uint64, elected time.Time) history {
 	if s.granted == 0 {
-		return history{}
+		return history{} // the lease no longer exists
 	}
-	n := history{Lifetime: Lifetime{Granted: s.granted, Left: s.left, Age: max(0, s.granted-s.left-time.Second)}, readAt: s.received}
+
+	maxLeft := s.left + ttlRounding
+	minAge := max(0, s.granted-maxLeft)
+	updated := history{
+		Lifetime: Lifetime{Granted: s.granted, Left: s.left, Age: minAge},
+		readAt:   s.received,
+	}
 	if s.left <= s.granted { // a leader that is still taking over reports centuries
-		n.term, n.expires = term, s.received.Add(s.left+time.Second)
+		updated.term = term
+		updated.expires = s.received.Add(maxLeft)
 	}
+
+	sameTerm := updated.term != 0 && updated.term == h.term
+	earliestExpiry := s.sent.Add(s.left)
 	switch {
-	case n.term == 0 || n.term != h.term:
-		n.Reset = h.Granted != 0 || s.left >= s.granted || s.sent.Sub(elected) < s.granted
-	case s.sent.Add(s.left).After(h.expires):
-		n.Renewed = true
+	case !sameTerm:
+		// There is no expiry to compare with. For a lease that was read before, that means an
+		// election. For a new one, look for other signs: a new etcd leader resets a lease to its
+		// TTL plus the election timeout, whereas the time after a keepalive rounds to less than the
+		// TTL.
+		readBefore := h.Granted != 0
+		hasFullTTL := s.left >= s.granted
+		recentElection := s.sent.Sub(elected) < s.granted
+		updated.Reset = readBefore || hasFullTTL || recentElection
+
+	case earliestExpiry.After(h.expires):
+		// Within a term, only a keepalive postpones the expiry.
+		updated.Renewed = true
+
 	default:
-		n.Reset, n.Renewed = h.Reset, h.Renewed
-		if h.expires.Before(n.expires) {
-			n.expires = h.expires
+		// Nothing has changed, so both bounds on the expiry hold. Keep the tighter one.
+		updated.Reset = h.Reset
+		updated.Renewed = h.Renewed
+		if h.expires.Before(updated.expires) {
+			updated.expires = h.expires
 		}
 	}
-	if n.Reset && h.Unresponsive() { // an election doesn't revive a holder
-		n.Age = h.Age + n.readAt.Sub(h.readAt)
+
+	if updated.Reset && h.Unresponsive() { // an election doesn't revive a holder
+		updated.Age = h.Age + updated.readAt.Sub(h.readAt)
 	}
-	return n
+	return updated
 }
 
 // WithExpiry returns h with its Lifetime filled in if the lock is detached and etcd responds in

@@ -15,16 +15,23 @@ import (
 // Lock reads the key and the queue of one lock, but not other locks prefixed by its name, of which
 // there may be thousands. Token is 0 if the key doesn't exist.
 func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
-	queue := name + keys.QueueInfix
-	kvs, err := read(ctx, c, keys.Get(name), keys.Page(queue, queue, 0))
-	found := keys.Holders(slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool { return kv.Lease == 0 && string(kv.Key) != name }), "")
+	kvs, err := read(ctx, c, keys.Get(name), getPrefix(name+keys.QueueInfix))
+
+	// A genuine queue entry has a lease, but the lock's own key blocks the lock even without one.
+	kvs = slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool {
+		return kv.Lease == 0 && string(kv.Key) != name
+	})
+	found := keys.Holders(kvs, "")
 	if len(found) == 0 || found[0].Name != name {
+		// The lock has neither a holder nor waiters, or the read failed.
 		return Holder{Holder: keys.Holder{Name: name}}, err
 	}
-	if h := AsShown(found)[0]; h.Token != 0 {
-		return h, nil
+
+	if shown := AsShown(found)[0]; shown.Token != 0 {
+		return shown, nil
 	}
-	// The lock is free, or a reader is passing through the door.
+	// The lock is free, or a reader is passing through the door. AsShown lists that reader as a
+	// waiter, so return the key as it is stored.
 	return Holder{Holder: found[0]}, nil
 }
 
@@ -32,36 +39,49 @@ func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
 // revision. queue is the name of their queue; see [keys.WaitOf]. If the user may not read these
 // keys, the result is empty rather than an error, because that user may still use other kinds of
 // locks.
-func HoldersOf(ctx context.Context, c *connect.Conn, queue string) (holders []Holder, waiters []keys.Waiter, err error) {
-	var all []Holder
-	switch name, isRW := keys.RWLockOf(queue); {
+func HoldersOf(
+	ctx context.Context, c *connect.Conn, queue string,
+) (holders []Holder, waiters []keys.Waiter, err error) {
+	var locks []Holder
+	name, isRW := keys.RWLockOf(queue)
+	switch {
 	case isRW:
-		all, err = readLeased(ctx, c, keys.RWKeys(name))
+		locks, err = readLeased(ctx, c, keys.RWKeys(name))
 	case keys.IsSlotQueue(queue):
-		all, err = readLeased(ctx, c, queue+"/")
+		locks, err = readLeased(ctx, c, queue+"/")
 	default:
-		all = make([]Holder, 1)
-		all[0], err = Lock(ctx, c, queue)
-	}
-	for _, h := range all {
-		if keys.WaitOf(h.Name) != queue {
-			continue
-		}
-		if h.Token != 0 {
-			holders = append(holders, h)
-		}
-		waiters = append(waiters, h.Waiters...)
+		var lock Holder
+		lock, err = Lock(ctx, c, queue)
+		locks = []Holder{lock}
 	}
 	if exit.StatusOf(err) == exit.NoPermission {
 		err = nil
 	}
+
+	for _, lock := range locks {
+		if keys.WaitOf(lock.Name) != queue {
+			continue // only shares the prefix, as the replicas of a Share do with its partitions
+		}
+		if lock.Token != 0 { // otherwise it has only waiters
+			holders = append(holders, lock)
+		}
+		waiters = append(waiters, lock.Waiters...)
+	}
 	return holders, waiters, err
 }
 
-// readLeased returns the locks under a prefix that only locker writes to.
+// readLeased returns the locks under a prefix that only locker writes to. It skips keys without a
+// lease.
 func readLeased(ctx context.Context, c *connect.Conn, prefix string) ([]Holder, error) {
-	kvs, err := read(ctx, c, keys.Page(prefix, prefix, 0))
-	return AsShown(keys.Holders(slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool { return kv.Lease == 0 }), "")), err
+	kvs, err := read(ctx, c, getPrefix(prefix))
+	kvs = slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool { return kv.Lease == 0 })
+	return AsShown(keys.Holders(kvs, "")), err
+}
+
+// getPrefix returns an operation that reads all the keys under prefix.
+func getPrefix(prefix string) *pb.RequestOp {
+	const noLimit = 0
+	return keys.Page(prefix, prefix, noLimit)
 }
 
 // read sends ops in one transaction and returns the keys that they found.

@@ -22,18 +22,26 @@ type Selection struct {
 // wildcard. Select sends requests only if the argument contains a *.
 func Select(ctx context.Context, c *connect.Conn, arg string) (Selection, error) {
 	literal := Selection{Prefix: arg}
-	fixed, _, isPattern := strings.Cut(arg, "*")
-	if !isPattern {
+	beforeStar, _, hasStar := strings.Cut(arg, "*")
+	if !hasStar {
 		return literal, nil
 	}
-	if k, err := Read(ctx, c, literal); err != nil || len(k.Holders())+len(k.Jobs()) > 0 {
+
+	found, err := Read(ctx, c, literal)
+	if err != nil {
 		return literal, err
 	}
-	pattern, err := regexp.Compile("(?s)^" + strings.ReplaceAll(regexp.QuoteMeta(arg), `\*`, ".*"))
-	if err != nil {
+	if len(found.Holders())+len(found.Jobs()) > 0 {
+		return literal, nil // the * is part of a name
+	}
+
+	// Like a prefix, the pattern is anchored only at the start. (?s) lets a * match newlines.
+	expr := strings.ReplaceAll(regexp.QuoteMeta(arg), `\*`, ".*")
+	pattern, err := regexp.Compile("(?s)^" + expr)
+	if err != nil { // such as invalid UTF-8
 		return literal, exit.Usagef("%s is not a valid pattern: %v", show.Text(arg), err)
 	}
-	return Selection{fixed, pattern}, nil
+	return Selection{Prefix: beforeStar, pattern: pattern}, nil
 }
 
 // has reports whether a name is selected. If it is, so is every key that begins with the name.
@@ -41,14 +49,16 @@ func (s Selection) has(name string) bool {
 	return strings.HasPrefix(name, s.Prefix) && (s.pattern == nil || s.pattern.MatchString(name))
 }
 
-// Need reports whether a key may belong to a selected lock or job. A key without a lease is also of
-// interest if the user named it, because it blocks the lock with that name.
+// Need reports whether a key may belong to a selected lock or job.
 func (s Selection) Need(key string) etcd.Need {
-	if job, isJob := keys.JobOf(key); isJob && s.has(job) || key == s.Prefix && s.has(key) {
-		return etcd.Always
+	if job, isJob := keys.JobOf(key); isJob && s.has(job) {
+		return etcd.Always // a job's keys have no lease
+	}
+	if key == s.Prefix && s.has(key) {
+		return etcd.Always // the user named this key, which blocks the lock even without a lease
 	}
 	if lock, _ := keys.LockOf(key); s.has(lock) {
-		return etcd.IfLeased
+		return etcd.IfLeased // without a lease, it is another application's data
 	}
 	return etcd.Skip
 }

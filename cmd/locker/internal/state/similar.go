@@ -20,37 +20,17 @@ const maxSimilar = 5
 
 // Similar returns suggestions to append to the message about a lock that wasn't found: the locks
 // and jobs whose names contain the last element of name, ignoring case. That catches a missing
-// prefix or wrong capitalization. It returns "" unless standard error is a terminal, because the
-// search lists all keys and a script may poll every second.
+// prefix or wrong capitalization. It returns "" unless standard error is a terminal.
 func Similar(c *connect.Conn, name string) string {
-	part := strings.ToLower(path.Base(strings.Trim(name, "*/")))
-	if !terminal.Is(os.Stderr) || part == "." {
+	if !terminal.Is(os.Stderr) {
+		return "" // the search lists all keys, and a script may poll every second
+	}
+	lastElement := path.Base(strings.Trim(name, "*/"))
+	if lastElement == "." { // the result of path.Base for an empty name
 		return ""
 	}
-	nameOf := func(key string) (name string, isJob bool) {
-		name, _ = keys.LockOf(key)
-		name, isJob = keys.JobOf(name)
-		name, _ = keys.RWLockOf(name)
-		return name, isJob
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), c.Etcd.Timeout)
-	defer cancel()
-	// The scan finds nothing unless the user may read all keys.
-	kvs, _ := c.Etcd.Scan(ctx, "", func(key string) etcd.Need {
-		switch name, isJob := nameOf(key); {
-		case !strings.Contains(strings.ToLower(name), part):
-			return etcd.Skip
-		case isJob:
-			return etcd.Always
-		}
-		return etcd.IfLeased
-	})
-	var found []string
-	for _, kv := range kvs {
-		name, _ := nameOf(string(kv.Key))
-		found = append(found, show.Word(name))
-	}
-	found = slices.Compact(found)
+
+	found := namesContaining(c, strings.ToLower(lastElement))
 	switch {
 	case len(found) == 0:
 		return ""
@@ -60,11 +40,47 @@ func Similar(c *connect.Conn, name string) string {
 	return "; similar names: " + strings.Join(found, ", ")
 }
 
+// namesContaining returns the locks and jobs whose names, in lowercase, contain part. The names are
+// quoted for a shell. It ignores errors, because the result is only a hint.
+func namesContaining(c *connect.Conn, part string) (names []string) {
+	ctx, cancel := context.WithTimeout(context.Background(), c.Etcd.Timeout)
+	defer cancel()
+
+	// The scan finds nothing unless the user may read all keys.
+	kvs, _ := c.Etcd.Scan(ctx, "", func(key string) etcd.Need {
+		name, isJob := nameOf(key)
+		switch {
+		case !strings.Contains(strings.ToLower(name), part):
+			return etcd.Skip
+		case isJob:
+			return etcd.Always // a job's keys have no lease
+		}
+		return etcd.IfLeased
+	})
+
+	for _, kv := range kvs {
+		name, _ := nameOf(string(kv.Key))
+		names = append(names, show.Word(name))
+	}
+	return slices.Compact(names) // a lock or a job may have several keys
+}
+
+// nameOf returns the name of the lock, read-write lock or job that key belongs to.
+func nameOf(key string) (name string, isJob bool) {
+	// Each step strips one kind of suffix, and leaves other names unchanged.
+	name, _ = keys.LockOf(key)
+	name, isJob = keys.JobOf(name)
+	name, _ = keys.RWLockOf(name)
+	return name, isJob
+}
+
 // Hint extends the error for a free lock to mention a semaphore with the same name, or else locks
 // with similar names.
-func Hint(c *connect.Conn, name string, free error) error {
-	if slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name)); len(slots)+len(waiters) > 0 {
-		return fmt.Errorf("%w; to list the slots of the semaphore with this name, run: %s", free, c.Command("list", name))
+func Hint(c *connect.Conn, name string, notFound error) error {
+	slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name))
+	if len(slots)+len(waiters) > 0 {
+		return fmt.Errorf("%w; to list the slots of the semaphore with this name, run: %s",
+			notFound, c.Command("list", name))
 	}
-	return fmt.Errorf("%w%s", free, Similar(c, name))
+	return fmt.Errorf("%w%s", notFound, Similar(c, name))
 }
