@@ -27,11 +27,15 @@ const (
 	pollInterval = 200 * time.Millisecond // between reads of the holder's lease
 )
 
-// longestWait returns the time by which a holder has stopped, whatever etcd reports. A holder
-// checks its key within a third of its TTL, and if it is partitioned just before that check, its
-// last keepalive lets it work for one more TTL.
+// checkInterval returns how often a holder sends a keepalive and checks that it still has its key.
+func checkInterval(ttl time.Duration) time.Duration { return ttl / 3 }
+
+// longestWait returns the time by which a holder has stopped, whatever etcd reports.
 func longestWait(ttl time.Duration) time.Duration {
-	return (ttl/3 + ttl).Round(time.Second) + stopGrace
+	// If the holder is partitioned just before it checks its key, its last keepalive lets it work
+	// for one more TTL.
+	untilNoticed := checkInterval(ttl) + ttl
+	return untilNoticed.Round(time.Second) + stopGrace
 }
 
 // awaitStop blocks until a holder whose key was just overwritten has stopped working. That is the
@@ -44,45 +48,67 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 	began := time.Now()
 	ctx, cancel := context.WithTimeout(context.Background(), longestWait(ttl))
 	defer cancel()
-	early, due := new(state.Tracker), new(state.Tracker)
+
+	// A keepalive before the key check proves nothing, because the holder may be partitioned right
+	// after it. A tracker remembers keepalives, so a fresh one takes over when the check is due.
+	var beforeCheck, afterCheck state.Tracker
 	var last state.Lifetime // the latest read of the lease while it existed
-	for ; ctx.Err() == nil; syncutil.Sleep(ctx, pollInterval) {
-		tracker := early
-		if time.Since(began) >= ttl/3 {
-			tracker = due
+	for ctx.Err() == nil {
+		checkDue := time.Since(began) >= checkInterval(ttl)
+		tracker := &beforeCheck
+		if checkDue {
+			tracker = &afterCheck
 		}
+
 		// Ignore errors, because the next read may succeed.
 		lifetimes, _ := tracker.Read(ctx, client, key, []int64{lease})
-		switch l, known := lifetimes[lease]; {
-		case !known:
-		case l.Granted == 0 && last.Granted > 0 && last.Left == 0: // the lease expired
-			return false
-		case l.Granted == 0:
-			took := time.Since(began)
-			time.Sleep(stopGrace)
-			return isLate(took, ttl, last)
-		case l.Renewed && tracker == due:
-			late := isLate(time.Since(began), ttl, l)
-			time.Sleep(stopGrace)
-			granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
-			return late || granted > 0
-		default:
-			last = l
+		if current, known := lifetimes[lease]; known {
+			gone := current.Granted == 0
+			wasExpiring := last.Granted > 0 && last.Left == 0
+			switch {
+			case gone && wasExpiring:
+				// The lease expired, and the holder's own deadline comes before that.
+				return false
+
+			case gone:
+				// The lease wasn't seen to run out, so assume that the holder has revoked it.
+				took := time.Since(began)
+				time.Sleep(stopGrace)
+				return isLate(took, ttl, last)
+
+			case current.Renewed && checkDue:
+				// The holder can reach etcd, so its check has revealed the loss.
+				late := isLate(time.Since(began), ttl, current)
+				time.Sleep(stopGrace)
+				granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
+				stillLeased := granted > 0
+				return late || stillLeased
+			}
+			last = current
 		}
+
+		syncutil.Sleep(ctx, pollInterval)
 	}
-	return false
+	return false // after longestWait, even a partitioned holder has stopped
 }
 
 // isLate reports whether a holder that kept its lease for this long after the overwrite was slow to
 // stop. last is the latest read of that lease.
-//
-// A holder may need a third of its TTL to notice the loss, because a new holder doesn't watch its
-// key yet and only checks it with each keepalive. An earlier revocation is late only if its timing
-// matches giveUp and no such check explains it.
 func isLate(took, ttl time.Duration, last state.Lifetime) bool {
-	if took > max(minStuck, ttl/3+slack) {
+	// A holder may need a whole interval to notice the loss, because a new holder doesn't watch its
+	// key yet and only checks it with each keepalive.
+	interval := checkInterval(ttl)
+	if took > minStuck && took > interval+slack {
 		return true
 	}
-	checking := last.Reset || last.Age < slack || last.Age > ttl/3-slack
-	return !checking && took > killTimeout-pollInterval && took < killTimeout+slack
+
+	// Such a check explains an earlier revocation if it was close to a keepalive. After an election
+	// has reset the lease, that can't be ruled out.
+	nearKeepalive := last.Age < slack || last.Age > interval-slack
+	if last.Reset || nearKeepalive {
+		return false
+	}
+
+	// What remains is late only if it matches when `locker run` gives up on killing its processes.
+	return took > killTimeout-pollInterval && took < killTimeout+slack
 }

@@ -37,38 +37,57 @@ import (
 // If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
 // in that state, except on etcd versions whose quota ignores nested transactions.
 func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
-	ttls, within := map[int64]time.Duration{}, stopGrace
+	ttls := map[int64]time.Duration{}
+	maxWait := stopGrace
 	for _, id := range state.LeasesOf(holders) {
 		ttl, _, err := c.Etcd.TimeToLive(requestLimit(c), id)
 		if err != nil {
 			return c.Explain(err)
 		}
-		ttls[id], within = ttl, max(within, longestWait(ttl))
+		ttls[id] = ttl
+		maxWait = max(maxWait, longestWait(ttl))
 	}
-	own, err := c.Etcd.GrantUnrenewed(requestLimit(c), within+c.Etcd.Timeout+time.Second, keys.PlaceholderTag)
-	full := errors.Is(err, rpctypes.ErrNoSpace)
-	if err != nil && !full {
+
+	// No one renews the temporary lease, so it covers the overwrite and the wait, with a second to
+	// spare.
+	tempTTL := maxWait + c.Etcd.Timeout + time.Second
+	tempLease, err := c.Etcd.GrantUnrenewed(requestLimit(c), tempTTL, keys.PlaceholderTag)
+	outOfSpace := errors.Is(err, rpctypes.ErrNoSpace)
+	if err != nil && !outOfSpace {
 		return c.Explain(err)
 	}
-	interrupted := postponeSignals(within)
-	defer func() { err = cmp.Or(err, interrupted()) }()
-	if full {
+
+	restoreSignals := postponeSignals(maxWait)
+	defer func() {
+		signalErr := restoreSignals()
+		if err == nil {
+			err = signalErr
+		}
+	}()
+
+	if outOfSpace {
 		return deleteAndAwait(c, holders, ttls)
 	}
 
 	value := "locker release on " + proc.Name(os.Getpid())
-	err = changeAll(c, holders, func(key string) *pb.RequestOp { return keys.Put(key, value, own) })
-	if exit.StatusOf(err) == exit.Denied { // no key uses the lease
-		c.Etcd.Revoke(requestLimit(c), own) // if this fails, the lease expires by itself
+	overwrite := func(key string) *pb.RequestOp { return keys.Put(key, value, tempLease) }
+	err = changeAll(c, holders, overwrite)
+	if exit.StatusOf(err) == exit.Denied {
+		// All the holders have changed, so no key uses the lease. After any other error, a key may,
+		// and revoking the lease would free the lock too early.
+		c.Etcd.Revoke(requestLimit(c), tempLease) // if this fails, the lease expires by itself
 	}
 	if err != nil {
 		return err
 	}
+
 	if terminal.Is(os.Stderr) {
-		fmt.Fprintln(os.Stderr, "locker: waiting for the holder to notice the loss; the lock will be free within", within)
+		fmt.Fprintln(os.Stderr,
+			"locker: waiting for the holder to notice the loss; the lock will be free within", maxWait)
 	}
 	awaitAll(c, holders[0].Name, ttls)
-	_, err = c.Etcd.Revoke(requestLimit(c), own) // deletes the keys
+
+	_, err = c.Etcd.Revoke(requestLimit(c), tempLease) // deletes the keys
 	return c.Explain(err)
 }
 
@@ -87,74 +106,91 @@ func deleteAndAwait(c *connect.Conn, holders []state.Holder, ttls map[int64]time
 // changeAll applies op to the key of each holder that is unchanged since it was read. If all the
 // holders have changed, it returns a [NewHolderError].
 func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) error {
-	var gone error
+	var newHolderErr error
 	applied := false
 	for _, h := range holders {
-		switch err := change(c, h, op(h.Name)); {
+		err := change(c, h, op(h.Name))
+		switch {
 		case err == nil:
 			applied = true
 		case exit.StatusOf(err) == exit.Denied: // this holder changed, but other readers may remain
-			gone = err
+			newHolderErr = err
 		default:
 			return err
 		}
 	}
+
 	if applied {
 		return nil
 	}
-	return gone
+	return newHolderErr
 }
 
 // awaitAll calls [awaitStop] concurrently for each lease in ttls, and warns if a holder is stuck.
+// key is any key that the user may read.
 func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
-	var noticing sync.WaitGroup
-	var stuck atomic.Bool
-	for id, ttl := range ttls {
-		noticing.Go(func() {
-			if awaitStop(c.Etcd, key, id, ttl) {
-				stuck.Store(true)
+	var waiting sync.WaitGroup
+	var anyStuck atomic.Bool
+	for lease, ttl := range ttls {
+		waiting.Go(func() {
+			stuck := awaitStop(c.Etcd, key, lease, ttl)
+			if stuck {
+				anyStuck.Store(true)
 			}
 		})
 	}
-	noticing.Wait()
-	if stuck.Load() {
-		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease; if it is a `locker run`, some of its processes may have survived SIGKILL and may run alongside the next holder")
+	waiting.Wait()
+
+	if anyStuck.Load() {
+		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease; "+
+			"if it is a `locker run`, some of its processes may have survived SIGKILL "+
+			"and may run alongside the next holder")
 	}
 }
 
 // postponeSignals lets a release finish despite a signal, because exiting early would leave the
-// lock held for longer than a dead holder's lease would. Only a further SIGINT or SIGTERM kills the
-// program; SIGHUP can arrive twice when a terminal closes. interrupted restores the default
-// handling, and returns the first signal, if any, as an error.
-func postponeSignals(within time.Duration) (interrupted func() error) {
-	signals, hangups, done := make(chan os.Signal, 1), make(chan os.Signal, 1), make(chan struct{})
+// lock held for longer than a dead holder's lease would. maxWait is only for the message. restore
+// restores the default handling, and returns the first signal, if any, as an error.
+func postponeSignals(maxWait time.Duration) (restore func() error) {
+	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
-	exit.Notify(signals, syscall.SIGHUP)
-	// A hangup may also kill the program that reads this one's messages.
-	exit.Notify(hangups, syscall.SIGHUP, syscall.SIGPIPE)
+	exit.Notify(signals, syscall.SIGHUP) // stays ignored under nohup
+
+	// These signals stay caught until the end. SIGHUP can arrive twice when a terminal closes, and
+	// may also kill the program that reads this one's messages.
+	discarded := make(chan os.Signal, 1)
+	exit.Notify(discarded, syscall.SIGHUP, syscall.SIGPIPE)
+
+	done := make(chan struct{})
 	var err error // written by the goroutine; read only after listening.Wait
 	var listening sync.WaitGroup
 	listening.Go(func() {
 		select {
 		case s := <-signals:
-			signal.Stop(signals)
+			signal.Stop(signals) // a further SIGINT or SIGTERM kills the program
 			err = exit.BySignal(s.(syscall.Signal))
-			fmt.Fprintln(os.Stderr, "locker: the release is already in progress and will finish within "+within.String()+"; press Ctrl-C again to exit now, which keeps the lock held for longer")
+			fmt.Fprintln(os.Stderr, "locker: the release is already in progress and will finish within "+
+				maxWait.String()+"; press Ctrl-C again to exit now, which keeps the lock held for longer")
 		case <-done:
 			signal.Stop(signals)
 		}
 	})
+
 	return func() error {
 		close(done)
 		listening.Wait()
-		signal.Stop(hangups)
+		signal.Stop(discarded)
 		return err
 	}
 }
 
 // NewHolderError returns the error for a lock that was not released because its holder changed.
 func NewHolderError(h state.Holder) error {
-	return exit.Failure{Status: exit.Denied, Text: fmt.Sprintf("%s was not released because its holder has changed", show.Text(cmp.Or(h.RWLock, h.Name)))}
+	name := cmp.Or(h.RWLock, h.Name)
+	return exit.Failure{
+		Status: exit.Denied,
+		Text:   fmt.Sprintf("%s was not released because its holder has changed", show.Text(name)),
+	}
 }
 
 // Delete deletes a key without a lease, unless it has changed since it was read. It deletes the
@@ -174,27 +210,40 @@ func Delete(c *connect.Conn, h state.Holder, also ...string) error {
 }
 
 // JobRecord lets NAME/.once stand for a job's whole record. If tick is that key, JobRecord returns
-// the key that shows that the job exists, and the record's other keys. A job that has only failed
-// has no tick, so its status takes that place. For any other key, JobRecord returns tick unchanged.
+// the key that shows that the job exists, and the record's other keys. For any other key, JobRecord
+// returns tick unchanged.
 func JobRecord(c *connect.Conn, tick state.Holder) (main state.Holder, others []string, err error) {
 	name, _ := keys.JobOf(tick.Name)
 	if tick.Name != keys.Tick(name) {
 		return tick, nil, nil
 	}
-	k, err := state.JobKeys(context.Background(), c, name)
-	if exit.StatusOf(err) == exit.NoPermission { // this user's jobs write only the tick
-		return tick, nil, nil
+
+	record, err := state.JobKeys(context.Background(), c, name)
+	if exit.StatusOf(err) == exit.NoPermission {
+		return tick, nil, nil // this user's jobs write only the tick
 	}
-	j, ok := job.Parse(name, k.KVs)
-	if err != nil || !ok || !j.Exists() {
+	if err != nil {
 		return tick, nil, err
 	}
-	main = tick
-	if status := k.KVs[keys.Status(name)]; tick.Token == 0 && j.Tick.IsZero() {
-		main = state.Holder{Holder: keys.Holder{Name: keys.Status(name), Token: status.ModRevision, Lease: status.Lease}}
+	j, ok := job.Parse(name, record.KVs)
+	if !ok || !j.Exists() {
+		return tick, nil, nil // another program uses the key, or there is no such job
 	}
-	for key, kv := range k.KVs {
-		if key != main.Name && kv.Lease == 0 {
+
+	// A job that has only failed has no tick, so its status takes that place. The caller's read and
+	// this later one must agree on that.
+	main = tick
+	if tick.Token == 0 && j.Tick.IsZero() {
+		status := record.KVs[keys.Status(name)]
+		main = state.Holder{Holder: keys.Holder{
+			Name:  keys.Status(name),
+			Token: status.ModRevision,
+			Lease: status.Lease,
+		}}
+	}
+
+	for key, kv := range record.KVs {
+		if key != main.Name && kv.Lease == 0 { // a key with a lease is not part of a record
 			others = append(others, key)
 		}
 	}
@@ -214,17 +263,29 @@ func Detached(c *connect.Conn, h state.Holder) error {
 
 // change applies ops unless the holder has changed. The first one overwrites or deletes its key.
 func change(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
-	r := c.Etcd.CommitAlone(requestLimit(c), &pb.TxnRequest{
+	result := c.Etcd.CommitAlone(requestLimit(c), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),
 		Success: ops,
 		Failure: []*pb.RequestOp{keys.Get(h.Name)},
 	})
-	if r.Err != nil || r.Value.Succeeded {
-		return c.Explain(r.Err)
+	if result.Err != nil {
+		return c.Explain(result.Err)
 	}
-	// An earlier attempt of the same request may have made the change. A deletion leaves no trace,
-	// but the holder is gone either way.
-	if put := ops[0].GetRequestPut(); put == nil && r.Pending || put != nil && keys.OrZero(keys.At(r.Value, 0)).Lease == put.Lease {
+	if result.Value.Succeeded {
+		return nil
+	}
+
+	// The key has changed, but an earlier attempt of the same request may have changed it.
+	var alreadyApplied bool
+	if put := ops[0].GetRequestPut(); put != nil {
+		current := keys.OrZero(keys.At(result.Value, 0))
+		alreadyApplied = current.Lease == put.Lease
+	} else {
+		// A deletion leaves no trace, so assume that an attempt without a response was applied. The
+		// holder is gone either way.
+		alreadyApplied = result.Pending
+	}
+	if alreadyApplied {
 		return nil
 	}
 	return NewHolderError(h)
