@@ -14,7 +14,8 @@ const acquireCommandExamples = `
   smoke-test )`
 
 var acquireCommand = command{
-	name: "acquire", synopsis: "-ttl TIME [-wait TIME | -try] [-value TEXT] NAME",
+	name:     "acquire",
+	synopsis: "-ttl TIME [-wait TIME | -try] [-value TEXT] NAME",
 	summary:  "acquire a lock that stays held after locker exits",
 	examples: acquireCommandExamples,
 	description: `
@@ -31,13 +32,13 @@ this lock, even in the script that holds it.
 If acquire fails, is interrupted or cannot write the token, it releases the
 lock and exits with an error. Run locker help for the exit statuses.`,
 	setUp: func(in *invocation) func([]string) error {
-		o := run.NewDetachOptions(in.ownFlags)
+		options := run.NewDetachOptions(in.ownFlags)
 		return func(args []string) error {
 			name, err := in.onlyName(args)
 			if err != nil {
 				return err
 			}
-			return run.Detach(in.Settings, *o, name)
+			return run.Detach(in.Settings, *options, name)
 		}
 	},
 }

@@ -32,18 +32,33 @@ type command struct {
 	setUp func(*invocation) func(args []string) error
 }
 
+// commands returns all subcommands, in the order in which the help lists them.
 func commands() []command {
-	return []command{runCommand, acquireCommand, extendCommand, listCommand, topCommand, watchCommand, getCommand, releaseCommand, checkCommand, versionCommand, completionCommand()}
+	return []command{
+		runCommand,
+		acquireCommand,
+		extendCommand,
+		listCommand,
+		topCommand,
+		watchCommand,
+		getCommand,
+		releaseCommand,
+		checkCommand,
+		versionCommand,
+		completionCommand(),
+	}
 }
 
+// findCommand returns the named command, or a usage error that suggests similar ones.
 func findCommand(name string) (command, error) {
-	names := []string{"help"}
+	names := []string{"help"} // not among the commands, but worth suggesting
 	for _, c := range commands() {
 		if c.name == name {
 			return c, nil
 		}
 		names = append(names, c.name)
 	}
+
 	matches := synonyms[strings.ToLower(name)]
 	if matches == nil {
 		matches = cli.Suggest(name, names)
@@ -51,7 +66,8 @@ func findCommand(name string) (command, error) {
 	if matches == nil {
 		return command{}, exit.Usagef("unknown command %q; see locker help", name)
 	}
-	return command{}, exit.Usagef("unknown command %q; did you mean locker %s?", name, strings.Join(matches, " or locker "))
+	suggestion := strings.Join(matches, " or locker ")
+	return command{}, exit.Usagef("unknown command %q; did you mean locker %s?", name, suggestion)
 }
 
 // synonyms maps other tools' subcommands to the ones to suggest instead. They are not aliases.
@@ -73,8 +89,9 @@ type invocation struct {
 	args     []string                  // all arguments after the command's name
 }
 
-func (c command) prepare(conn *connect.Settings) *invocation {
-	in := &invocation{command: c, Settings: conn, ownFlags: cli.NewFlagSet()}
+// prepare returns an invocation of c whose flags are defined, but not yet parsed.
+func (c command) prepare(settings *connect.Settings) *invocation {
+	in := &invocation{command: c, Settings: settings, ownFlags: cli.NewFlagSet()}
 	in.do = c.setUp(in)
 	return in
 }
@@ -82,40 +99,57 @@ func (c command) prepare(conn *connect.Settings) *invocation {
 // run parses the arguments after the command's name and runs the command.
 func (in *invocation) run(args []string) error {
 	in.args = args
-	all := cli.NewFlagSet()
+
+	allFlags := cli.NewFlagSet()
 	for _, flags := range []*flag.FlagSet{in.ownFlags, in.Settings.Flags()} {
-		flags.VisitAll(func(f *flag.Flag) { all.Var(f.Value, f.Name, f.Usage) })
+		flags.VisitAll(func(f *flag.Flag) { allFlags.Var(f.Value, f.Name, f.Usage) })
 	}
-	rest, err := in.parseFlags(all, args)
-	// The -h may be a lock name from a shell variable, so fail instead of showing the help.
-	if errors.Is(err, flag.ErrHelp) && slices.Contains(args, "--") {
-		return exit.Usagef("-h is a flag, so nothing was done; put -- before a name that starts with a dash")
+
+	rest, err := in.parseFlags(allFlags, args)
+	if errors.Is(err, flag.ErrHelp) {
+		if slices.Contains(args, "--") {
+			// The -h may be a lock name from a shell variable, so fail instead of showing the help.
+			return exit.Usagef("-h is a flag, so nothing was done; " +
+				"put -- before a name that starts with a dash")
+		}
+		in.help(os.Stdout)
+		return nil
 	}
 	if err != nil {
-		return helpOr(err, "locker "+in.name+" -h", func() { in.help(os.Stdout) })
+		return flagError(err, "locker "+in.name+" -h")
 	}
+
 	return in.do(rest)
 }
 
-// parseFlags sets the flags and returns the remaining arguments. Flags may follow names, except in
-// run, which checks its own arguments, and in the offline commands, because the completion scripts
-// pass flags as data.
+// parseFlags sets the flags and returns the remaining arguments.
 func (in *invocation) parseFlags(flags *flag.FlagSet, args []string) (rest []string, err error) {
-	if in.name != "run" && !in.offline {
-		return cli.Parse(flags, args)
+	switch {
+	case in.name == "run":
+		// Stop at the first name, because run checks its own arguments.
+		err = flags.Parse(args)
+		rest = flags.Args()
+		consumed := len(args) - len(rest)
+		if consumed > 0 && args[consumed-1] == "--" {
+			rest = args[consumed-1:] // run needs the -- that package flag consumed
+		}
+		return rest, err
+
+	case in.offline:
+		// Stop at the first name, because the completion scripts pass flags as data.
+		err = flags.Parse(args)
+		return flags.Args(), err
+
+	default:
+		return cli.Parse(flags, args) // flags may follow names
 	}
-	err = flags.Parse(args)
-	rest = flags.Args()
-	if n := len(args) - len(rest); in.name == "run" && n > 0 && args[n-1] == "--" {
-		rest = args[n-1:] // run needs the -- that package flag consumed
-	}
-	return rest, err
 }
 
 // onlyName returns the only argument, which is a lock name.
 func (in *invocation) onlyName(args []string) (string, error) {
 	if len(args) > 1 && strings.HasPrefix(args[1], "-") {
-		return "", exit.Usagef("locker %s takes one name; %q is an unknown flag, or a flag placed after --; see locker %[1]s -h", in.name, cli.WithoutValue(args[1]))
+		return "", exit.Usagef("locker %s takes one name; %q is an unknown flag, or a flag placed after --; "+
+			"see locker %[1]s -h", in.name, cli.WithoutValue(args[1]))
 	}
 	if len(args) != 1 {
 		return "", exit.Usagef("locker %s takes one name; see locker %[1]s -h", in.name)

@@ -15,44 +15,43 @@ import (
 // [commands].
 func completionCommand() command {
 	return command{
-		name: "completion", offline: true, synopsis: "bash | zsh | fish",
-		summary: "print a shell completion script",
+		name:     "completion",
+		offline:  true,
+		synopsis: "bash | zsh | fish",
+		summary:  "print a shell completion script",
 		description: `
 Prints a script that completes locker's commands and flags. Load it from your
 shell's startup file, for example with eval "$(locker completion bash)" in
 ~/.bashrc. After --, it completes the command to run.`,
-		setUp: func(*invocation) func([]string) error {
-			return func(args []string) error {
-				scripts := map[string]string{"bash": bashScript, "zsh": zshScript, "fish": fishScript}
-				if len(args) == 3 && args[0] == "words" {
-					return printWords(os.Stdout, args[1], args[2])
-				} else if len(args) != 1 || scripts[args[0]] == "" {
-					return exit.Usagef("locker completion takes one argument: bash, zsh or fish")
-				}
-				_, err := fmt.Print(scripts[args[0]])
-				return err
-			}
-		},
+		setUp: func(*invocation) func([]string) error { return printCompletion },
 	}
 }
 
-// printWords prints the words that may follow the named command, each with a description. The
-// completion scripts of all shells call it through `locker completion words`.
+// printCompletion runs `locker completion`.
+func printCompletion(args []string) error {
+	// The scripts of all shells call back with `locker completion words COMMAND CURRENT`.
+	if len(args) == 3 && args[0] == "words" {
+		return printWords(os.Stdout, args[1], args[2])
+	}
+
+	scripts := map[string]string{"bash": bashScript, "zsh": zshScript, "fish": fishScript}
+	if len(args) != 1 || scripts[args[0]] == "" {
+		return exit.Usagef("locker completion takes one argument: bash, zsh or fish")
+	}
+	_, err := fmt.Print(scripts[args[0]])
+	return err
+}
+
+// printWords prints the words that may follow the named command, each with a description. name is
+// empty if the user has not typed a command yet, and current is the word under the cursor.
 func printWords(w io.Writer, name, current string) error {
-	dash := "-"
-	if strings.HasPrefix(current, "--") {
-		dash = "--"
-	}
-	line := func(f *flag.Flag) {
-		_, meaning := flag.UnquoteUsage(f)
-		fmt.Fprintf(w, "%s%s\t%s\n", dash, f.Name, meaning)
-	}
-	c, err := findCommand(name)
+	cmd, err := findCommand(name)
+	isCommand := err == nil
 	switch {
 	case name == "completion":
 		fmt.Fprintln(w, "bash\nzsh\nfish")
-	// The cursor follows "locker" or "locker help", so offer the commands.
-	case err != nil:
+	case !isCommand:
+		// The cursor follows "locker" or "locker help", so offer the commands.
 		for _, c := range commands() {
 			fmt.Fprintf(w, "%s\t%s\n", c.name, c.summary)
 		}
@@ -60,11 +59,23 @@ func printWords(w io.Writer, name, current string) error {
 	if name == "" {
 		fmt.Fprintln(w, "help\tshow help for a command")
 	}
-	if name != "help" && !c.offline {
-		new(connect.Settings).Flags().VisitAll(line)
+
+	// Flags take one dash or two, and the shell offers only those that match what was typed.
+	dash := "-"
+	if strings.HasPrefix(current, "--") {
+		dash = "--"
 	}
-	if err == nil {
-		c.prepare(new(connect.Settings)).ownFlags.VisitAll(line)
+	printFlag := func(f *flag.Flag) {
+		_, meaning := flag.UnquoteUsage(f)
+		fmt.Fprintf(w, "%s%s\t%s\n", dash, f.Name, meaning)
+	}
+
+	// Connection flags may also come before the command.
+	if name != "help" && !cmd.offline {
+		new(connect.Settings).Flags().VisitAll(printFlag)
+	}
+	if isCommand {
+		cmd.prepare(new(connect.Settings)).ownFlags.VisitAll(printFlag)
 	}
 	return nil
 }

@@ -8,7 +8,8 @@ import (
 )
 
 var extendCommand = command{
-	name: "extend", synopsis: "-token N NAME",
+	name:     "extend",
+	synopsis: "-token N NAME",
 	summary:  "restart the TTL of a lock from locker acquire",
 	examples: acquireCommandExamples,
 	description: `
@@ -19,21 +20,26 @@ holds its lock, or call it in a loop to keep a lock with a short TTL.
 Exits with status 74, and changes nothing, if the lock has expired, was
 released, has any other token, or is not detached. After any other error, the
 lock may still be held, and it is safe to retry.`,
-	setUp: func(in *invocation) func([]string) error {
-		var token *int64 // nil without -token
-		in.ownFlags.Func("token", "the `number` that locker acquire printed (required)", func(text string) error {
-			n, err := parseToken(text)
-			token = &n
-			return err
-		})
-		return func(args []string) error {
-			if token == nil {
-				return exit.Usagef("-token is required; pass the number that locker acquire printed")
-			}
-			return in.withName(args, func(c *connect.Conn, name string) error {
-				_, err := c.Locks.Extend(context.Background(), name, *token)
-				return c.Explain(err)
-			})
+	setUp: setUpExtend,
+}
+
+// setUpExtend defines the flags of `locker extend`, and returns the function that runs it.
+func setUpExtend(in *invocation) func([]string) error {
+	var token *int64 // nil without -token
+	setToken := func(text string) error {
+		n, err := parseToken(text)
+		token = &n
+		return err
+	}
+	in.ownFlags.Func("token", "the `number` that locker acquire printed (required)", setToken)
+
+	return func(args []string) error {
+		if token == nil {
+			return exit.Usagef("-token is required; pass the number that locker acquire printed")
 		}
-	},
+		return in.withName(args, func(c *connect.Conn, name string) error {
+			_, err := c.Locks.Extend(context.Background(), name, *token)
+			return c.Explain(err)
+		})
+	}
 }

@@ -18,8 +18,9 @@ import (
 )
 
 var getCommand = command{
-	name: "get", synopsis: "[-json] NAME",
-	summary: "print a lock's value, which identifies its holder",
+	name:     "get",
+	synopsis: "[-json] NAME",
+	summary:  "print a lock's value, which identifies its holder",
 	description: `
 Prints the value that the holder stored in the lock, followed by a newline. If
 readers hold the lock, prints one line per reader. On a terminal, a value that
@@ -38,46 +39,76 @@ time on a terminal and in UTC otherwise.`,
 	},
 }
 
+// get prints the value of each holder of the named lock.
 func get(c *connect.Conn, name string, asJSON bool) error {
-	// On a terminal, show a job's tick in local time instead of as stored.
-	if base, _ := keys.JobOf(name); name == keys.Tick(base) && !asJSON && terminal.Is(os.Stdout) {
-		if j, err := state.Job(context.Background(), c, base); err == nil && !j.Tick.IsZero() {
-			text := job.ShowTick(j.Tick)
-			if j.Success.Tick.Equal(j.Tick) && !j.Success.Ended.IsZero() {
-				text += ", finished " + j.LastSuccess()
-			}
-			_, err = fmt.Println(text)
+	// On a terminal, show a job's tick in local time instead of as stored. If the key can't be read
+	// as a tick, it is treated like any other.
+	jobName, _ := keys.JobOf(name)
+	if name == keys.Tick(jobName) && !asJSON && terminal.Is(os.Stdout) {
+		j, err := state.Job(context.Background(), c, jobName)
+		if err == nil && !j.Tick.IsZero() {
+			return printTick(j)
+		}
+	}
+
+	value, getErr := c.Locks.Get(name)
+	if getErr == nil {
+		return printValue(name, state.Holder{Holder: keys.Holder{Value: value}}, asJSON)
+	}
+	if !errors.As(getErr, new(locker.LockNotFound)) {
+		return getErr
+	}
+
+	// No ordinary lock has this name, but a read-write lock may.
+	holders, _, err := state.HoldersOf(context.Background(), c, keys.Door(name))
+	if err != nil {
+		return err
+	}
+	if len(holders) == 0 {
+		return state.Hint(c, name, getErr)
+	}
+	for _, h := range holders {
+		if err := printValue(name, h, asJSON); err != nil {
 			return err
 		}
 	}
-	value, err := c.Locks.Get(name)
-	holders := []state.Holder{{Holder: keys.Holder{Value: value}}}
-	if errors.As(err, new(locker.LockNotFound)) {
-		free := err
-		if holders, _, err = state.HoldersOf(context.Background(), c, keys.Door(name)); err == nil && len(holders) == 0 {
-			return state.Hint(c, name, free)
-		}
+	return nil
+}
+
+// printTick prints a job's last completed tick, and when its run finished if that is known.
+func printTick(j job.Job) error {
+	text := job.ShowTick(j.Tick)
+
+	// A tick can complete without a success, for example after a panic.
+	succeeded := j.Success.Tick.Equal(j.Tick)
+	if succeeded && !j.Success.Ended.IsZero() {
+		text += ", finished " + j.LastSuccess()
 	}
-	for _, h := range holders {
-		if err == nil {
-			err = printValue(name, h, asJSON)
-		}
-	}
+
+	_, err := fmt.Println(text)
 	return err
 }
 
+// A jsonValue is a line of `locker get -json`.
+type jsonValue struct {
+	Name  string `json:"name"`
+	Value string `json:"value"`
+	Mode  string `json:"mode,omitempty"`
+}
+
+// printValue prints one holder's value on a line.
 func printValue(name string, h state.Holder, asJSON bool) error {
 	if asJSON {
-		return json.NewEncoder(os.Stdout).Encode(struct {
-			Name  string `json:"name"`
-			Value string `json:"value"`
-			Mode  string `json:"mode,omitempty"`
-		}{name, h.Value, h.Mode})
+		return json.NewEncoder(os.Stdout).Encode(jsonValue{Name: name, Value: h.Value, Mode: h.Mode})
 	}
+
+	// A script gets the exact value, but a terminal would interpret control characters.
 	value := h.Value
-	if terminal.Is(os.Stdout) && strings.ContainsFunc(value, func(r rune) bool { return !strconv.IsPrint(r) }) {
+	isUnprintable := func(r rune) bool { return !strconv.IsPrint(r) }
+	if terminal.Is(os.Stdout) && strings.ContainsFunc(value, isUnprintable) {
 		value = strconv.Quote(value)
 	}
+
 	_, err := fmt.Println(value)
 	return err
 }

@@ -15,21 +15,25 @@ import (
 // to it, and all other text is written to fit.
 const helpWidth = 80
 
+// help runs `locker help [COMMAND]`.
 func help(args []string) error {
 	if len(args) == 0 || args[0] == "help" {
 		overview(os.Stdout)
 		return nil
 	}
-	c, err := findCommand(args[0])
-	if err == nil {
-		c.prepare(&connect.Settings{}).help(os.Stdout)
+
+	cmd, err := findCommand(args[0])
+	if err != nil {
+		return err
 	}
-	return err
+	cmd.prepare(&connect.Settings{}).help(os.Stdout)
+	return nil
 }
 
 // help prints the command's help, with the examples and flags before the description.
 func (in *invocation) help(w io.Writer) {
-	fmt.Fprintf(w, "NAME\n  locker %s - %s\n\nSYNOPSIS\n  %s\n", in.name, in.summary, strings.TrimSpace("locker "+in.name+" "+in.synopsis))
+	usage := strings.TrimSpace("locker " + in.name + " " + in.synopsis)
+	fmt.Fprintf(w, "NAME\n  locker %s - %s\n\nSYNOPSIS\n  %s\n", in.name, in.summary, usage)
 	if in.examples != "" {
 		fmt.Fprintf(w, "\nEXAMPLES\n%s\n", indented(in.examples))
 	}
@@ -43,36 +47,48 @@ func (in *invocation) help(w io.Writer) {
 	fmt.Fprintf(w, "\nDESCRIPTION\n%s\n", indented(in.description))
 }
 
-// printFlags prints a table of flags. It skips flags without a usage string, which are aliases.
+// printFlags prints a table of flags under a title, or nothing if there are no flags.
 func printFlags(w io.Writer, title string, flags *flag.FlagSet) {
 	var terms, texts []string
 	indent := 0
 	flags.VisitAll(func(f *flag.Flag) {
 		if f.Usage == "" {
-			return
+			return // an alias
 		}
-		value, text := flag.UnquoteUsage(f)
-		if f.DefValue != "" && f.DefValue != "false" && f.DefValue != "true" {
-			text += fmt.Sprintf(" (default %s)", f.DefValue)
-		}
-		term := fmt.Sprintf("  -%s %s  ", f.Name, value)
-		terms, texts, indent = append(terms, term), append(texts, text), max(indent, len(term))
+		term, text := describeFlag(f)
+		terms = append(terms, term)
+		texts = append(texts, text)
+		indent = max(indent, len(term))
 	})
-	if len(terms) > 0 {
-		fmt.Fprintf(w, "\n%s\n", title)
+	if len(terms) == 0 {
+		return
 	}
+
+	fmt.Fprintf(w, "\n%s\n", title)
 	for i, term := range terms {
 		for _, line := range wrap(texts[i], helpWidth-indent) {
 			fmt.Fprintf(w, "%-*s%s\n", indent, term, line)
-			term = ""
+			term = "" // only the first line names the flag
 		}
 	}
+}
+
+// describeFlag returns the two columns of a flag's row in the help.
+func describeFlag(f *flag.Flag) (term, text string) {
+	placeholder, text := flag.UnquoteUsage(f)
+	isBool := f.DefValue == "false" || f.DefValue == "true"
+	if f.DefValue != "" && !isBool {
+		text += fmt.Sprintf(" (default %s)", f.DefValue)
+	}
+	return fmt.Sprintf("  -%s %s  ", f.Name, placeholder), text
 }
 
 // wrap breaks ASCII text at spaces into lines of at most width characters.
 func wrap(text string, width int) (lines []string) {
 	for word := range strings.FieldsSeq(text) {
-		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
+		last := len(lines) - 1
+		fits := last >= 0 && len(lines[last])+len(" ")+len(word) <= width
+		if fits {
 			lines[last] += " " + word
 		} else {
 			lines = append(lines, word)
@@ -85,14 +101,27 @@ func wrap(text string, width int) (lines []string) {
 func overview(w io.Writer) {
 	fmt.Fprint(w, "NAME\n  locker - run commands under distributed locks on etcd\n\nSYNOPSIS\n")
 	for _, c := range commands() {
-		fmt.Fprintf(w, "  %s\n      %s\n", strings.TrimSpace("locker "+c.name+" "+cmp.Or(c.brief, c.synopsis)), c.summary)
+		synopsis := cmp.Or(c.brief, c.synopsis)
+		usage := strings.TrimSpace("locker " + c.name + " " + synopsis)
+		fmt.Fprintf(w, "  %s\n      %s\n", usage, c.summary)
 	}
-	fmt.Fprint(w, "  locker help COMMAND, locker COMMAND -h\n      show help for a command\n\n"+
-		connectionHelp+"\n"+statusHelp+"\nEXAMPLES\n"+indented(runCommandExamples)+"\n"+indented(acquireCommandExamples)+"\n"+indented(checkCommandExamples)+"\n  locker list deploy/\n  locker watch -json leader\n")
+
+	const helpUsage = "  locker help COMMAND, locker COMMAND -h\n      show help for a command\n"
+	examples := "EXAMPLES\n" +
+		indented(runCommandExamples) + "\n" +
+		indented(acquireCommandExamples) + "\n" +
+		indented(checkCommandExamples) + "\n" +
+		"  locker list deploy/\n" +
+		"  locker watch -json leader\n"
+	fmt.Fprint(w, helpUsage+"\n"+connectionHelp+"\n"+statusHelp+"\n"+examples)
 }
 
+// indented trims text and indents its lines by two spaces.
 func indented(text string) string {
-	return "  " + strings.ReplaceAll(strings.ReplaceAll(strings.TrimSpace(text), "\n", "\n  "), "\n  \n", "\n\n")
+	text = strings.TrimSpace(text)
+	text = strings.ReplaceAll(text, "\n", "\n  ")
+	text = strings.ReplaceAll(text, "\n  \n", "\n\n") // blank lines stay empty
+	return "  " + text
 }
 
 const connectionHelp = `ENVIRONMENT

@@ -40,12 +40,15 @@ import (
 
 func main() {
 	job.UseZone()
-	os.Exit(exit.Report(dispatch(os.Args[1:]), os.Stderr))
+	err := dispatch(os.Args[1:])
+	status := exit.Report(err, os.Stderr)
+	os.Exit(status)
 }
 
 // dispatch runs the command that args name. Connection flags may come before or after the command.
 func dispatch(args []string) error {
 	if len(args) > 0 {
+		// The guard and the gate are not for users: locker run starts them as helper processes.
 		switch args[0] {
 		case proc.GuardArg:
 			return guard.Main(args[1:])
@@ -55,37 +58,48 @@ func dispatch(args []string) error {
 			args = []string{"version"}
 		}
 	}
-	var conn connect.Settings
-	flags := conn.Flags()
-	all := args
-	if err := flags.Parse(args); err != nil {
-		return intendedCommand(args).fail(all, helpOr(err, "locker help", func() { overview(os.Stdout) }))
+
+	var settings connect.Settings
+	flags := settings.Flags()
+	err := flags.Parse(args)
+	if errors.Is(err, flag.ErrHelp) {
+		overview(os.Stdout)
+		return nil
 	}
-	args = flags.Args()
-	if len(args) == 0 {
+	if err != nil {
+		// The command still converts the error, because check must report every error as UNKNOWN.
+		return intendedCommand(args).fail(args, flagError(err, "locker help"))
+	}
+	if flags.NArg() == 0 {
 		overview(os.Stderr)
 		return exit.Failure{Status: exit.Usage}
 	}
-	if args[0] == "help" {
-		return help(args[1:])
+
+	name := flags.Arg(0)
+	commandArgs := flags.Args()[1:]
+	if name == "help" {
+		return help(commandArgs)
 	}
-	c, err := findCommand(args[0])
+	cmd, err := findCommand(name)
 	if err != nil {
 		return err
 	}
-	in := c.prepare(&conn)
-	do := in.do
+
 	// Read the environment only after parsing the flags, so that an invalid variable can neither
 	// prevent -h from working nor override a valid flag.
+	in := cmd.prepare(&settings)
+	action := in.do
 	in.do = func(args []string) error {
 		if !in.offline {
-			if err := conn.Complete(); err != nil {
+			if err := settings.Complete(); err != nil {
 				return err
 			}
 		}
-		return do(args)
+		return action(args)
 	}
-	return c.fail(all, in.run(args[1:]))
+
+	err = in.run(commandArgs)
+	return cmd.fail(args, err)
 }
 
 // intendedCommand returns the first command that the arguments name, for use when the flags before
@@ -107,12 +121,7 @@ func (c command) fail(args []string, err error) error {
 	return c.convertError(args, err)
 }
 
-// helpOr calls show if err is a request for help, and otherwise returns err as a usage error.
-// command is the command line that shows the same help.
-func helpOr(err error, command string, show func()) error {
-	if !errors.Is(err, flag.ErrHelp) {
-		return exit.Usagef("%v; see %s", connect.Redact(err), command)
-	}
-	show()
-	return nil
+// flagError turns an error from parsing flags into a usage error that refers to helpCommand.
+func flagError(err error, helpCommand string) error {
+	return exit.Usagef("%v; see %s", connect.Redact(err), helpCommand)
 }

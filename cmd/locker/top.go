@@ -8,8 +8,9 @@ import (
 )
 
 var topCommand = command{
-	name: "top", synopsis: "[PREFIX]",
-	summary: "show a live view of locks, waiters and jobs",
+	name:     "top",
+	synopsis: "[PREFIX]",
+	summary:  "show a live view of locks, waiters and jobs",
 	description: `
 Shows the locks and jobs whose names begin with PREFIX. If none match at
 startup, each * in PREFIX is treated as a wildcard, as in locker list.
@@ -48,7 +49,8 @@ Scroll with the arrow keys, Page Up, Page Down, Home and End. Press q to quit.`,
 			if len(args) > 1 {
 				return exit.Usagef("locker top takes at most one prefix; see locker top -h")
 			}
-			return top.Run(in.Settings, strings.Join(args, ""))
+			prefix := strings.Join(args, "") // empty without an argument
+			return top.Run(in.Settings, prefix)
 		}
 	},
 }
