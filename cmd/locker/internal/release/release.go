@@ -106,10 +106,17 @@ func deleteAndAwait(c *connect.Conn, holders []state.Holder, ttls map[int64]time
 // changeAll applies op to the key of each holder that is unchanged since it was read. If all the
 // holders have changed, it returns a [NewHolderError].
 func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) error {
+	// TakeAway's lease allows one timeout for all the changes together, so they run concurrently.
+	errs := make([]error, len(holders))
+	var changing sync.WaitGroup
+	for i, h := range holders {
+		changing.Go(func() { errs[i] = change(c, h, op(h.Name)) })
+	}
+	changing.Wait()
+
 	var newHolderErr error
 	applied := false
-	for _, h := range holders {
-		err := change(c, h, op(h.Name))
+	for _, err := range errs {
 		switch {
 		case err == nil:
 			applied = true

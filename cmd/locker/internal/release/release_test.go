@@ -101,6 +101,41 @@ func TestTakeAway_OverwriteWithAnUnknownOutcome(t *testing.T) {
 	require.Contains(t, string(resp.Kvs[0].Value), "locker release on ")
 }
 
+// The temporary lease allows one timeout for changing all the keys, however many readers there are
+// and however slow etcd is. Otherwise, it could expire before the last reader has stopped.
+func TestChangeAll_TakesOneTimeoutAtMost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const readers = 10
+		server := lockertest.NewServer(t)
+		for range readers {
+			require.True(t, server.NewClient().ReadLock("doc").Lock(t.Context(), "reader").Held())
+		}
+
+		slow := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			time.Sleep(time.Second)
+			return invoke(ctx, method, req, reply, cc, opts...)
+		}
+		config := server.Config()
+		config.DialOptions = append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(slow)}, config.DialOptions...)
+		operator, err := locker.NewFromConfig(t.Context(), config, 60)
+		require.NoError(t, err)
+		defer operator.Close()
+
+		c := new(connect.Settings).NewConn(operator)
+		holders, _, err := state.HoldersOf(t.Context(), c, keys.Door("doc"))
+		require.NoError(t, err)
+		require.Len(t, holders, readers)
+
+		began := time.Now()
+		require.NoError(t, changeAll(c, holders, keys.Delete))
+		require.LessOrEqual(t, time.Since(began), c.Etcd.Timeout)
+
+		holders, _, err = state.HoldersOf(t.Context(), c, keys.Door("doc"))
+		require.NoError(t, err)
+		require.Empty(t, holders)
+	})
+}
+
 // A key with a lease is somebody's lock, even if it has the name of a key in a job's record.
 func TestJobRecord_SparesKeysWithALease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
