@@ -35,7 +35,7 @@ func (c *Settings) Command(subcommand, name string) string {
 }
 
 // appendFileFlag appends a flag with a file's absolute path, which works in any directory. It omits
-// the flag if file is empty or has no absolute path.
+// the flag if file is empty, or if its absolute path cannot be determined.
 func appendFileFlag(words []string, flagName, file string) []string {
 	path, err := filepath.Abs(file)
 	if file == "" || err != nil {

@@ -95,7 +95,7 @@ func unquote(value string) (text string, ok bool) {
 	quote := value[0]
 	last := len(value) - 1
 	if last == 0 || value[last] != quote {
-		return "", false // no closing quote
+		return "", false // not enclosed in matching quotes
 	}
 
 	inner := value[1:last]

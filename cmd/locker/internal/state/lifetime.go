@@ -22,9 +22,9 @@ type Lifetime struct {
 	Detached bool // the lease belongs to a detached lock, so no keepalives are expected
 }
 
-// Unresponsive reports whether the holder's keepalive is overdue. A holder sends one every third of
-// the TTL, unless it has crashed, is paused, or cannot reach etcd, so half the TTL leaves a margin.
-// A detached lock is never unresponsive.
+// Unresponsive reports whether the holder's last keepalive is more than half the TTL old. A holder
+// sends one every third of the TTL, unless it has crashed, is paused, or cannot reach etcd. A
+// detached lock is never unresponsive.
 func (l Lifetime) Unresponsive() bool { return !l.Detached && l.Age > l.Granted/2 }
 
 // ExpiresIn returns the time until the lease expires unless it is renewed. It is capped at the TTL,
@@ -154,9 +154,11 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 	switch {
 	case !sameTerm:
 		// There is no expiry to compare with. For a lease that was read before, that means an
-		// election. For a new one, look for other signs: a new etcd leader resets a lease to its
-		// TTL plus the election timeout, whereas the time after a keepalive rounds to less than the
-		// TTL.
+		// election. On a lease's first read, there are two other signs of a reset:
+		//
+		//   - The full TTL remains. A new etcd leader sets the remaining time to the TTL plus the
+		//     election timeout, whereas after a keepalive it rounds down to less than the TTL.
+		//   - The last election was less than a TTL ago, so the lease needed no keepalive since.
 		readBefore := h.Granted != 0
 		hasFullTTL := s.left >= s.granted
 		recentElection := s.sent.Sub(elected) < s.granted
@@ -167,7 +169,8 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 		updated.Renewed = true
 
 	default:
-		// Nothing has changed, so both bounds on the expiry hold. Keep the tighter one.
+		// The sample shows no keepalive, although rounding may hide one. Keep the earlier bound on
+		// the expiry, which a later sample is more likely to exceed after a keepalive.
 		updated.Reset = h.Reset
 		updated.Renewed = h.Renewed
 		if h.expires.Before(updated.expires) {
