@@ -15,10 +15,11 @@ const (
 	stopGrace = time.Second
 
 	// killTimeout is how long `locker run` waits for processes that it cannot kill before it
-	// revokes its lease.
+	// revokes its lease. That is twice package guard's killTimeout, because it waits once for the
+	// guard and once for the remaining processes.
 	killTimeout = 10 * time.Second
 
-	// A holder that takes no longer than minStuck is never reported as stuck.
+	// A holder that takes no longer than minStuck is never late; see [isLate].
 	minStuck = 7 * time.Second
 
 	// slack allows for the time to stop a command, and for etcd rounding a lease's TTL to seconds.
@@ -27,7 +28,8 @@ const (
 	pollInterval = 200 * time.Millisecond // between reads of the holder's lease
 )
 
-// checkInterval returns how often a holder sends a keepalive and checks that it still has its key.
+// checkInterval returns how often a holder checks that it still has its key. It sends keepalives at
+// the same interval, on a separate timer.
 func checkInterval(ttl time.Duration) time.Duration { return ttl / 3 }
 
 // longestWait returns the time by which a holder has stopped, whatever etcd reports.
@@ -77,7 +79,7 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 				return isLate(took, ttl, last)
 
 			case current.Renewed && checkDue:
-				// The holder can reach etcd, so its check has revealed the loss.
+				// The holder reached etcd after its check was due, so assume that it has noticed.
 				late := isLate(time.Since(began), ttl, current)
 				time.Sleep(stopGrace)
 				granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
@@ -96,14 +98,14 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 // stop. last is the latest read of that lease.
 func isLate(took, ttl time.Duration, last state.Lifetime) bool {
 	// A holder may need a whole interval to notice the loss, because a new holder doesn't watch its
-	// key yet and only checks it with each keepalive.
+	// key yet and only checks it once per interval.
 	interval := checkInterval(ttl)
 	if took > minStuck && took > interval+slack {
 		return true
 	}
 
-	// Such a check explains an earlier revocation if it was close to a keepalive. After an election
-	// has reset the lease, that can't be ruled out.
+	// Checks and keepalives roughly coincide, so a check explains an earlier revocation that was
+	// close to a keepalive. After an election has reset the lease, that can't be ruled out.
 	nearKeepalive := last.Age < slack || last.Age > interval-slack
 	if last.Reset || nearKeepalive {
 		return false

@@ -48,8 +48,8 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		maxWait = max(maxWait, longestWait(ttl))
 	}
 
-	// No one renews the temporary lease, so it covers the overwrite and the wait, with a second to
-	// spare.
+	// No one renews the temporary lease, so it covers the overwrite and the wait, whose last pause
+	// can overrun maxWait by a second.
 	tempTTL := maxWait + c.Etcd.Timeout + time.Second
 	tempLease, err := c.Etcd.GrantUnrenewed(requestLimit(c), tempTTL, keys.PlaceholderTag)
 	outOfSpace := errors.Is(err, rpctypes.ErrNoSpace)
@@ -164,7 +164,7 @@ func postponeSignals(maxWait time.Duration) (restore func() error) {
 	exit.Notify(signals, syscall.SIGHUP) // stays ignored under nohup
 
 	// These signals stay caught until the end. SIGHUP can arrive twice when a terminal closes, and
-	// may also kill the program that reads this one's messages.
+	// may also kill the program that reads this one's messages, so that a write raises SIGPIPE.
 	discarded := make(chan os.Signal, 1)
 	exit.Notify(discarded, syscall.SIGHUP, syscall.SIGPIPE)
 
