@@ -74,7 +74,8 @@ func (r *resolver) resolve(ctx context.Context, name, port string) (addresses []
 	return addresses, nil
 }
 
-// needsLookup reports whether name is neither an IP address nor empty, which means the local host.
+// needsLookup reports whether name needs DNS. An IP address doesn't, and neither does the empty
+// name, which stands for the local host.
 func needsLookup(name string) bool {
 	_, err := netip.ParseAddr(name)
 	return err != nil && name != ""

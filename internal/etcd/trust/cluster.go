@@ -10,7 +10,7 @@ import (
 
 // A clusterIdentity tracks which cluster the responses come from. All endpoints must belong to one
 // cluster, or two clients could each hold the same lock in a different cluster. Comparing the
-// cluster ID in every response is free, but it misses two cases; see verify.go.
+// cluster ID in every response is free, but it misses some cases; see verify.go.
 //
 // A conflict begins when a second cluster responds, and lasts until [Checker.Settle] accepts one of
 // the two. Meanwhile, no response is trusted.

@@ -63,7 +63,10 @@ func (c *Checker) Verify(ctx context.Context, deadline time.Time, lease int64) e
 // c.verified to a channel that is closed when the checks are done or have taken too long.
 func (c *Checker) startVerifying(routes []*member.Route, deadline time.Time, lease int64) {
 	wait := max(verifyWait, verifyDelays*c.config.Members.Delay())
-	wait = min(wait, time.Until(deadline)/2) // leaves the caller time to use the lease
+
+	// The deadline is that of the grant. The call that needs the lease has about the same one, and
+	// has yet to send its own request.
+	wait = min(wait, time.Until(deadline)/2)
 
 	// This context limits only the callers' wait. The checks continue after it.
 	waiting, stopWaiting := context.WithTimeout(c.config.Life, wait)

@@ -24,8 +24,8 @@ const (
 	// lagging member within a second of learning of a new revision.
 	maxLag = 400 * time.Millisecond
 
-	// progressInterval is how often the client repeats that request once the member is overdue. It
-	// must be a multiple of tick.
+	// progressInterval is how often the client repeats that request once the member is overdue.
+	// Until then, it asks on every tick. The interval must be a multiple of tick.
 	progressInterval = 400 * time.Millisecond
 
 	// maxIdle is how long a stream stays open without any watch.
