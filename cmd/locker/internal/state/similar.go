@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"path"
-	"slices"
 	"strings"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
@@ -58,11 +57,15 @@ func namesContaining(c *connect.Conn, part string) (names []string) {
 		return etcd.IfLeased
 	})
 
+	seen := map[string]bool{} // a lock or a job may have several keys, which need not be adjacent
 	for _, kv := range kvs {
 		name, _ := nameOf(string(kv.Key))
-		names = append(names, show.Word(name))
+		if !seen[name] {
+			seen[name] = true
+			names = append(names, show.Word(name))
+		}
 	}
-	return slices.Compact(names) // a lock or a job may have several keys
+	return names
 }
 
 // nameOf returns the name of the lock, read-write lock or job that key belongs to.
