@@ -65,8 +65,8 @@ func overdue(m Message, minLatency, delay time.Duration) time.Duration {
 		return 0 // its sender has already waited
 
 	case Login, RoundRobinLogin:
-		// A login is resent only after a long silence, so the probes have to start early, after a
-		// sixteenth of the limit.
+		// A login is resent only after a long silence, so the probes have to start early. A slow or
+		// distant cluster delays them by at most a sixteenth of the limit.
 		expected := max(delay, travelTime)
 		expected = min(expected, m.Limit/16)
 		return loginTime + max(expected, minOverdue)

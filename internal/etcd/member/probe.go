@@ -74,7 +74,7 @@ func (s *Set) startProbeLocked(route *Route, now time.Time, mode probeMode) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 
-		// A retired route may no longer lead to the cluster, so it must not overtake the others.
+		// A retired route must stay overtaken, so that its messages move; see retireLocked.
 		if err == nil && !route.retired {
 			s.recordLocked(route, resp, delay)
 		}

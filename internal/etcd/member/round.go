@@ -98,6 +98,6 @@ func (h *health) recheckInterval(lastRound time.Time) time.Duration {
 	case h.rank() == silent:
 		return min(lastRound.Sub(h.overtakenAt), maxRecheck)
 	default:
-		return 0 // the member is close to being used again
+		return 0 // the member is close to being used again, so every patrol probes it
 	}
 }

@@ -22,8 +22,8 @@ func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 			break
 		}
 
-		// The turns are half a stall apart, so that all of them come before a lease expires or a
-		// request times out. The last one gets the remaining time.
+		// The turns are half a stall apart, so that on a fast network all of them fit into the
+		// default TTL and timeout. The last one gets the remaining time.
 		wait = time.Until(deadline)
 		if number != maxTurns {
 			wait = min(wait, stall/2)

@@ -43,7 +43,7 @@ type speed struct {
 	latency    time.Duration // moving average; 0 until the first response
 	minLatency time.Duration // the lowest latency seen; 0 until the first response
 	usedAt     time.Time     // when the route was last picked, or the client last logged in
-	bypassed   time.Duration // the time that requests have spent on other routes since then
+	bypassed   time.Duration // the time that requests have spent elsewhere since it was picked
 }
 
 // afterRequest returns the speed after a request has taken the given time. The average moves

@@ -3,7 +3,7 @@ package member
 import "time"
 
 // These constants are the only ones in this package that depend on etcd's election timeout. The
-// others allow for the network and the CPU, or start to count once a member has responded, when any
+// others allow for the network and the CPU, or apply only after a member has responded, when any
 // election is over. TestDurations checks that the waits fit into the default TTL and timeout.
 const (
 	// electionTimeout is the default of etcd's --election-timeout.
@@ -14,7 +14,8 @@ const (
 	electionSilence = electionTimeout
 
 	// usualStall is how long all members may be silent, as they are during an election, before the
-	// client suspects its own connections.
+	// client suspects its own connections. [stall] caps it at a quarter of the limit, so a higher
+	// value also needs a longer timeout, TTL and [defaultLimit] to take full effect.
 	usualStall = electionTimeout
 
 	// etcdRequestTimeout is how long a member works on a request before it gives up.
