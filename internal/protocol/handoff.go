@@ -129,8 +129,8 @@ func (r *release) send() (newToken int64, err error) {
 func (r *release) fallBackToDelete(err error) {
 	r.deleteOnly = true
 
-	// A denied handoff says nothing about the queue, because it also needs permission for every key
-	// on the waiter's lease.
+	// A handoff also needs permission for every key on the waiter's lease, so its denial doesn't
+	// prove that the queue is denied.
 	wasHandoff := r.first != nil
 	if !wasHandoff && errors.Is(err, rpctypes.ErrPermissionDenied) {
 		r.client.jobs.denyQueue(r.grant.Name)
