@@ -145,7 +145,7 @@ func (r Replica) reviewIsDue(now time.Time) bool {
 // ticks then doesn't affect the job.
 func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
 	if now.Sub(r.started) < reviewInterval {
-		return r, false // too early for a periodic review; the one at the start is never skipped
+		return r, false // too early for a periodic review
 	}
 
 	postponed := r
