@@ -126,7 +126,8 @@ func (c *child) signalAll(s syscall.Signal) {
 
 // terminateLeftBehind sends SIGTERM to the processes that the command left running, and prints
 // their names with advice. They may be background jobs that the script should have waited for, or
-// daemons that were meant to keep running.
+// daemons that were meant to keep running. jobsTimedOut reports that the guard has waited all of
+// finishTimeout for background jobs.
 func (c *child) terminateLeftBehind(jobsTimedOut bool) {
 	advice := "use -leave-running to keep them"
 	if jobsTimedOut {

@@ -30,7 +30,8 @@ type Process struct {
 }
 
 // Start starts a guard, which starts the command once it receives a deadline in the future. If
-// leaveRunning is set, the guard spares the processes that the command leaves behind.
+// leaveRunning is set, the guard spares the processes that the command leaves behind, unless it has
+// had to terminate or kill the command.
 func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
 	g := &Process{Exited: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
 

@@ -72,7 +72,8 @@ func (s *supervisor) run() error {
 			s.exitedAt = now
 			s.child.leaveTerminal() // so that Ctrl-C reaches a script that continues
 
-			// A command that had to be stopped must not leave anything running.
+			// A command that was stopped because the locks may be lost must not leave anything
+			// running. A forwarded signal doesn't count.
 			wasStopped := s.killNow || s.expired || s.terminating
 			if s.leaveRunning && !wasStopped {
 				return s.child.result

@@ -50,8 +50,8 @@ func stopScriptOnInterrupt(f func() error) error {
 	return err
 }
 
-// runWithSignals acquires the locks, runs the command and releases the locks. It catches signals
-// throughout, so that they don't leave the locks held.
+// runWithSignals acquires the locks, runs the command and releases the locks. It catches the
+// signals that ask this program to exit, so that they don't leave the locks held.
 func runWithSignals(settings *connect.Settings, o Options, args []string) error {
 	if err := o.complete(args, proc.Name(os.Getpid())); err != nil {
 		return err
@@ -77,7 +77,7 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 		return err
 	}
 
-	// These signals are meant for the command. Catching them earlier would interrupt the wait.
+	// These signals are for forwardSignal. Catching them earlier would interrupt the wait.
 	exit.Notify(signals, unix.SIGUSR1, unix.SIGUSR2, unix.SIGCONT, unix.SIGTSTP)
 	err = held.runOnce(o, func() error {
 		started = true
