@@ -45,8 +45,9 @@ type host struct {
 
 // A lookup is a DNS query, which all dials of its host share.
 type lookup struct {
-	done chan struct{} // closed once err and the host's addresses are set
-	err  error
+	done      chan struct{} // closed once the fields below and the host's addresses are set
+	addresses []string      // not empty if err is nil
+	err       error
 }
 
 func newResolver() *resolver {
@@ -91,6 +92,9 @@ func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, erro
 	var err error
 	select {
 	case <-running.done:
+		if running.err == nil {
+			return running.addresses, nil // a later lookup may already have cleared the host's
+		}
 		err = running.err
 	case <-ctx.Done():
 		err = fmt.Errorf("DNS lookup of %s is taking over %v", name, wait)
@@ -152,6 +156,7 @@ func (r *resolver) runLookup(name string, h *host) {
 		h.addresses = slices.Sorted(slices.Values(addresses)) // DNS may shuffle them
 	}
 
+	h.running.addresses = h.addresses
 	if err != nil {
 		h.running.err = fmt.Errorf("DNS error: %w", err)
 	}

@@ -3,6 +3,7 @@ package dial
 import (
 	"context"
 	"net"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -98,5 +99,36 @@ func TestResolve_RotatesShuffledAddresses(t *testing.T) {
 			first = append(first, addresses[0])
 		}
 		require.ElementsMatch(t, []string{"10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"}, first)
+	})
+}
+
+// A name keeps appearing and disappearing, as that of a restarting pod does. Each dial gets an
+// address or an error, even if another dial's lookup finishes right after its own.
+func TestResolve_FlappingName(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newResolver()
+		var lookups atomic.Int64
+		r.lookup = func(context.Context, string) ([]string, error) {
+			if lookups.Add(1)%2 == 0 {
+				return nil, nil
+			}
+			return []string{"127.0.0.1"}, nil
+		}
+
+		var empty atomic.Int64
+		var dials sync.WaitGroup
+		for range 8 {
+			dials.Go(func() {
+				for range 500 {
+					addresses, err := r.addressesOf(t.Context(), "etcd")
+					if err == nil && len(addresses) == 0 {
+						empty.Add(1)
+					}
+				}
+			})
+		}
+		dials.Wait()
+
+		require.Zero(t, empty.Load(), "results with neither an address nor an error")
 	})
 }
