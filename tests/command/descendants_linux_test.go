@@ -1,14 +1,18 @@
 package command
 
 import (
+	"fmt"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // None of a command's descendants is still running when another client acquires the lock, even if
@@ -125,6 +129,57 @@ func TestDescendants_LeaveRunningAfterAPause(t *testing.T) {
 
 	require.Equal(t, 74, p.status(t))
 	require.NotContains(t, p.all(t), "OOM")
+}
+
+// Nor does -leave-running apply if the guard is paused too, and learns at the same time that its
+// deadline has passed and that the command has exited.
+func TestDescendants_LeaveRunningWithAPausedGuard(t *testing.T) {
+	t.Parallel()
+	l, name := newLife(t), etcdtest.NewName()
+	script := l.script() + "sleep 300 >/dev/null 2>&1 & echo ready; wait"
+	p := start(t, machines, "run", "-ttl", "5s", "-leave-running", name, "--", "bash", "-c", script)
+	etcdtest.ReceiveWithin(t, l.began, soon)
+	p.awaitOutput(t, "ready")
+
+	// `locker run` would resume its guard, so it has to stop first.
+	guard := guardOf(t, p)
+	require.NoError(t, p.Process.Signal(unix.SIGSTOP))
+	awaitState(t, p.Process.Pid, "T")
+	require.NoError(t, unix.Kill(guard, unix.SIGSTOP))
+	defer unix.Kill(guard, unix.SIGCONT)
+	require.Zero(t, start(t, machines, "run", "-wait", "20", name, "--", "true").status(t))
+
+	require.NoError(t, unix.Kill(l.shell, unix.SIGKILL))
+	awaitState(t, l.shell, "Z")
+	require.NoError(t, unix.Kill(guard, unix.SIGCONT))
+
+	etcdtest.ReceiveWithin(t, l.over, soon)
+	require.NoError(t, p.Process.Signal(unix.SIGCONT))
+	require.Equal(t, 74, p.status(t))
+}
+
+// awaitState waits until a process is in the given state, as ps shows it.
+func awaitState(t *testing.T, pid int, state string) {
+	t.Helper()
+	etcdtest.EventuallyWithin(t, soon, "the process is in state "+state, func() bool {
+		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+		return strings.Contains(string(status), "State:\t"+state)
+	})
+}
+
+// The message about terminated processes doesn't recommend -leave-running to someone who passed it.
+func TestDescendants_LeaveRunningInAPartition(t *testing.T) {
+	t.Parallel()
+	network := etcdtest.NewNetwork(t, machines)
+	script := `(trap "" TERM; echo ready; exec sleep 300) & wait`
+	p := start(t, network.Endpoints(), "run", "-ttl", "8s", "-leave-running", etcdtest.NewName(), "--", "bash", "-c", script)
+	p.awaitOutput(t, "ready")
+
+	network.Swallow()
+
+	p.awaitOutput(t, "(sleep)")
+	require.Regexp(t, `that the command left running: \d+ \(sleep\)\n`, p.output.String())
+	require.Equal(t, 74, p.status(t))
 }
 
 // In many containers, PID 1 doesn't reap orphans. The resulting zombies don't delay `locker run`.

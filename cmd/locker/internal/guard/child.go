@@ -125,19 +125,12 @@ func (c *child) signalAll(s syscall.Signal) {
 }
 
 // terminateLeftBehind sends SIGTERM to the processes that the command left running, and prints
-// their names with advice. They may be background jobs that the script should have waited for, or
-// daemons that were meant to keep running. jobsTimedOut reports that the guard has waited all of
-// finishTimeout for background jobs.
-func (c *child) terminateLeftBehind(jobsTimedOut bool) {
-	advice := "use -leave-running to keep them"
-	if jobsTimedOut {
-		advice = "end the script with `wait` to let them finish, or " + advice
-	}
-
+// their names, followed by the advice.
+func (c *child) terminateLeftBehind(advice string) {
 	names := proc.NamesOf(proc.Family(c.group, nil)) // while they are still alive
 	c.signalAll(unix.SIGTERM)
 	if names != "" {
-		show.Notice("terminated processes that the command left running: %s; %s", names, advice)
+		show.Notice("terminated processes that the command left running: %s%s", names, advice)
 	}
 }
 

@@ -67,6 +67,11 @@ func (s *supervisor) run() error {
 			return s.result()
 		}
 
+		// An order to kill has a zero deadline, which doesn't count as a missed one.
+		if !s.killNow && now >= s.deadline {
+			s.expired = true
+		}
+
 		justExited := !s.child.running && s.exitedAt == 0
 		if justExited {
 			s.exitedAt = now
@@ -81,10 +86,6 @@ func (s *supervisor) run() error {
 		}
 		s.windDown(now)
 
-		// An order to kill has a zero deadline, which doesn't count as a missed one.
-		if !s.killNow && now >= s.deadline {
-			s.expired = true
-		}
 		if s.mustKill(now) {
 			s.child.signalAll(unix.SIGKILL)
 			s.child.warnIfStuck(now)
@@ -156,8 +157,20 @@ func (s *supervisor) windDown(now time.Duration) {
 	if lingerOver && !s.signaled {
 		s.signaled = true
 		s.cutShort = proc.AtWork(s.child.group)
-		jobsTimedOut := s.idleSince >= s.exitedAt+finishTimeout
-		s.child.terminateLeftBehind(jobsTimedOut)
+		s.child.terminateLeftBehind(s.advice())
+	}
+}
+
+// advice returns the end of the message about terminated processes. They may be background jobs
+// that the script should have waited for, or daemons that were meant to keep running.
+func (s *supervisor) advice() string {
+	switch {
+	case s.leaveRunning:
+		return "" // the locks may be lost, so nothing would have kept them running
+	case s.idleSince >= s.exitedAt+finishTimeout: // the guard has given up waiting for them
+		return "; end the script with `wait` to let them finish, or use -leave-running to keep them"
+	default:
+		return "; use -leave-running to keep them"
 	}
 }
 
