@@ -36,11 +36,11 @@ func roundInterval(m Message, age time.Duration) time.Duration {
 // gap returns the time between the first response to a round and the next round.
 func gap(first response, delay time.Duration, now time.Time) time.Duration {
 	if now.Sub(first.arrived) > staleAfter {
-		return 0
+		return 0 // the gap is long over anyway, but it must not lengthen the next stall
 	}
 
 	// The slower the probes are, the fewer the client sends. It pauses for eight times as long as
-	// the probe took, up to a second, and always for twice as long.
+	// the probe took, up to a second, or for twice as long if that is more.
 	pause := min(8*first.took(), time.Second)
 	pause = max(pause, 2*first.took())
 

@@ -2,9 +2,13 @@ package member
 
 import "time"
 
-// These constants are the only ones in this package that depend on etcd's election timeout. The
-// others allow for the network and the CPU, or apply only after a member has responded, when any
-// election is over. TestDurations checks that the waits fit into the default TTL and timeout.
+// These constants follow etcd's election timeout. The others in this package allow for the network
+// and the CPU, or apply only after a member has responded, when any election is over.
+//
+// With a longer election timeout, what matters most is that the client's timeout and half of its
+// TTL outlast an election. If the constants stay as they are, an election merely causes needless
+// spare connections and canceled probes. To adapt them, raise electionTimeout, along with
+// [defaultLimit] and the TTL and timeout that TestDurations checks the waits against.
 const (
 	// electionTimeout is the default of etcd's --election-timeout.
 	electionTimeout = time.Second
@@ -22,10 +26,11 @@ const (
 	etcdRequestTimeout = 5*time.Second + 2*electionTimeout
 
 	// probeTimeout limits a probe. It lets etcd give up first, because etcd before 3.7 counts a
-	// canceled request as a failed RPC.
+	// canceled request as a failed RPC. It also limits a stall, so [maxTurns] turns must fit in.
 	probeTimeout = etcdRequestTimeout + 3*time.Second
 
-	// staleAfter is the age at which the response to a probe says nothing about the present.
+	// staleAfter is the age at which the response to a probe says nothing about the present. Until
+	// then, the next round may simply still be in flight.
 	staleAfter = probeTimeout
 
 	// retirementGrace is how long a retired route stays open, so that its messages can finish.
@@ -50,7 +55,7 @@ const (
 	// A probe waits for a CPU too, but needs only a few turns, whereas a password needs many.
 	burstRatio = 16
 
-	// maxWait caps the tolerance, the stall and the gap in a very slow cluster.
+	// maxWait caps the tolerance and the gap in a very slow cluster.
 	maxWait = 3 * time.Second
 )
 
