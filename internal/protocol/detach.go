@@ -47,13 +47,13 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	}
 	grant := c.names.GrantOf(h)
 
-	call, endCall := context.WithCancel(c.open)
+	callCtx, endCall := context.WithCancel(c.open)
 	defer endCall()
 
 	// The channel is unbuffered so that the task knows whether the caller has received the token.
 	// The requests run in a task so that Close waits for the cleanup.
 	results := make(chan detachResult)
-	started := c.tasks.Go(func() { c.runDetach(call, grant, ttl, results) })
+	started := c.tasks.Go(func() { c.runDetach(callCtx, grant, ttl, results) })
 	if !started { // the client is closing, and will revoke the lease
 		grant.Yield()
 	}
@@ -62,8 +62,8 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 		select {
 		case res := <-results:
 			return res.token, res.err
-		case <-call.Done(): // the client is closing
-			return 0, context.Cause(call)
+		case <-callCtx.Done(): // the client is closing
+			return 0, context.Cause(callCtx)
 		case <-ctx.Done():
 		}
 
@@ -86,9 +86,9 @@ type detachResult struct {
 // unless the caller has received a token. The call context is canceled when Detach returns or the
 // client starts closing.
 func (c *Client) runDetach(
-	call context.Context, g holds.Grant, ttl time.Duration, results chan<- detachResult,
+	callCtx context.Context, g holds.Grant, ttl time.Duration, results chan<- detachResult,
 ) {
-	lease, token, err := c.moveToNewLease(call, g, ttl)
+	lease, token, err := c.moveToNewLease(callCtx, g, ttl)
 	select {
 	case results <- detachResult{token: token, err: err}:
 		if err == nil {
@@ -96,7 +96,7 @@ func (c *Client) runDetach(
 			g.YieldTo(holds.HeldBy(g.Value))
 			return
 		}
-	case <-call.Done(): // no one will learn the token
+	case <-callCtx.Done(): // no one will learn the token
 	}
 	c.undoDetach(g, lease)
 }

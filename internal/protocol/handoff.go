@@ -31,22 +31,22 @@ type release struct {
 	limit  etcd.Limit
 	grant  holds.Grant
 
-	localWaiter holds.Want         // the first goroutine waiting in this client; zero if there is none
-	first       *mvccpb.KeyValue   // the first queue entry, as far as is known; nil if the queue seems empty
-	behind      []*mvccpb.KeyValue // the entries behind r.first; only for a slot
+	localWaiter  holds.Want         // the first goroutine waiting in this client; zero if there is none
+	firstEntry   *mvccpb.KeyValue   // the first queue entry, as far as is known; nil if the queue seems empty
+	laterEntries []*mvccpb.KeyValue // the entries behind r.first; only for a slot
 
 	token        int64 // the key's ModRevision when this client last wrote it
 	deleteOnly   bool  // delete the key even if there are waiters
-	tries        int   // transactions that failed because the queue had changed
+	queueChanges int   // transactions that failed because the queue had changed
 	maybeApplied bool  // an unacknowledged attempt may have been applied
-	loss         error // why the lock turned out not to be held; nil if it was
+	lostErr      error // why the lock turned out not to be held; nil if it was
 }
 
 // guessQueue sets r.first from what the watches of the queue entry e have reported, or else from a
 // read. e may be nil. A wrong guess is safe, because the release's comparison then fails.
 func (r *release) guessQueue(e *queue.Entry) {
 	if first, likely := e.Successor(); likely {
-		r.first = first
+		r.firstEntry = first
 		return
 	}
 
@@ -77,11 +77,11 @@ func readQueue(lock string) *pb.RequestOp {
 
 // noteQueue records the response to readQueue.
 func (r *release) noteQueue(resp *pb.ResponseOp) {
-	r.first = nil
-	r.behind = nil
+	r.firstEntry = nil
+	r.laterEntries = nil
 	if entries := resp.GetResponseRange().GetKvs(); len(entries) > 0 {
-		r.first = entries[0]
-		r.behind = entries[1:]
+		r.firstEntry = entries[0]
+		r.laterEntries = entries[1:]
 	}
 }
 
@@ -107,15 +107,15 @@ func (r *release) send() (newToken int64, err error) {
 
 		if res.Value.Succeeded {
 			if r.passesLocally() {
-				return res.Value.Header.Revision, r.loss
+				return res.Value.Header.Revision, r.lostErr
 			}
-			return 0, r.loss
+			return 0, r.lostErr
 		}
 
 		// The else branch has read the key and, except for a plain delete, the queue.
 		again := r.reconsider(keys.At(res.Value, 0))
 		if !again {
-			return 0, r.loss
+			return 0, r.lostErr
 		}
 		if len(res.Value.Responses) > 1 {
 			r.noteQueue(res.Value.Responses[1])
@@ -131,7 +131,7 @@ func (r *release) fallBackToDelete(err error) {
 
 	// A handoff also needs permission for every key on the waiter's lease, so its denial doesn't
 	// prove that the queue is denied.
-	wasHandoff := r.first != nil
+	wasHandoff := r.firstEntry != nil
 	if !wasHandoff && errors.Is(err, rpctypes.ErrPermissionDenied) {
 		r.client.jobs.denyQueue(r.grant.Name)
 	}
@@ -144,22 +144,22 @@ func (r *release) commit() etcd.Result {
 		return r.client.etcd.CommitOrRead(r.limit, r.deletion(), r.elseBranch())
 	case isSlot(r.grant.Name):
 		return r.commitSlot()
-	case r.first == nil: // the queue seems empty
+	case r.firstEntry == nil: // the queue seems empty
 		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.elseBranch())
 	default:
-		txn := r.handoff(r.first, string(r.first.Value))
+		txn := r.handoff(r.firstEntry, string(r.firstEntry.Value))
 		return r.client.etcd.Commit(r.limit, r.withElse(txn))
 	}
 }
 
 // passesLocally reports whether the next transaction gives the lock to the local waiter.
 func (r *release) passesLocally() bool {
-	return !r.deleteOnly && r.first == nil && r.localWaiter.Value != ""
+	return !r.deleteOnly && r.firstEntry == nil && r.localWaiter.Value != ""
 }
 
 // removeAbandoned deletes the first queue entry if it is abandoned.
 func (r *release) removeAbandoned() {
-	first := r.first
+	first := r.firstEntry
 	if r.deleteOnly || first == nil {
 		return // there will be no handoff
 	}
@@ -169,8 +169,8 @@ func (r *release) removeAbandoned() {
 
 	// Assume that this empties the queue. If there are more entries or the deletion fails, the next
 	// transaction's comparison notices.
-	r.first = nil
-	r.behind = nil
+	r.firstEntry = nil
+	r.laterEntries = nil
 	r.client.etcd.Commit(r.limit, keys.Deletion(first))
 }
 
@@ -266,8 +266,8 @@ func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 	onOurLease := kv != nil && kv.Lease == int64(lease.ID)
 	if onOurLease && kv.ModRevision == r.token {
 		// The key is unchanged, so it is the queue that has changed.
-		r.tries++
-		if r.tries >= maxHandoffTries {
+		r.queueChanges++
+		if r.queueChanges >= maxHandoffTries {
 			r.deleteOnly = true
 		}
 		return true
@@ -278,9 +278,9 @@ func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 	changedByUs := r.maybeApplied && (onOurLease || lease.Alive())
 	if !changedByUs {
 		if r.client.Closed() {
-			r.loss = holds.ErrClosed // Close may have revoked the lease
+			r.lostErr = holds.ErrClosed // Close may have revoked the lease
 		} else {
-			r.loss = holds.ErrLost // an external writer changed the key, or the lease expired
+			r.lostErr = holds.ErrLost // an external writer changed the key, or the lease expired
 		}
 	}
 

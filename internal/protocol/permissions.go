@@ -16,8 +16,8 @@ type jobPermissions struct {
 
 // A denial describes the keys of one job that the etcd user may not access.
 type denial struct {
-	keys  int  // how many keys of the record are denied, counting from the last
-	queue bool // the job's queue is denied
+	keyCount int  // how many keys of the record are denied, counting from the last
+	queue    bool // the job's queue is denied
 }
 
 // of returns how many keys of a job's record the user may access, and whether its queue is denied.
@@ -26,7 +26,7 @@ func (p *jobPermissions) of(job string) (recordKeys int, noQueue bool) {
 	defer p.mu.Unlock()
 
 	d := p.denied[job]
-	return keys.RecordKeys - d.keys, d.queue
+	return keys.RecordKeys - d.keyCount, d.queue
 }
 
 // limitRecord notes that only the first n keys of a job's record are permitted.
@@ -38,7 +38,7 @@ func (p *jobPermissions) limitRecord(job string, n int) {
 		p.denied = map[string]denial{}
 	}
 	d := p.denied[job]
-	d.keys = keys.RecordKeys - n
+	d.keyCount = keys.RecordKeys - n
 	p.denied[job] = d
 }
 

@@ -49,14 +49,14 @@ func (r *Retrier) Accepted() {
 
 // Backoff reports whether the call should be retried after err, and how long to pause first.
 func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
-	if errors.As(err, new(interrupted)) {
+	if errors.As(err, new(rejectedMidWait)) {
 		r.Accepted() // an earlier request of the failed wait succeeded
 	}
 
 	switch {
 	case errors.Is(err, holds.ErrClosed), errors.Is(err, etcd.ErrConnClosed):
 		return 0, false
-	case r.canClear(err):
+	case r.isRecoverable(err):
 		return etcd.MaxBackoff, true
 	case !r.accepted: // etcd has rejected the call from the start
 		return 0, false
@@ -75,8 +75,8 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	return pause, rejectedFor < maxRejected
 }
 
-// canClear reports whether err can clear without a restart of the program.
-func (r *Retrier) canClear(err error) bool {
+// isRecoverable reports whether err can clear without a restart of the program.
+func (r *Retrier) isRecoverable(err error) bool {
 	switch {
 	case errors.Is(err, holds.ErrLost):
 		return true // the lock can be acquired again
@@ -104,8 +104,8 @@ func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 	}
 }
 
-// interrupted marks a rejection that came after etcd had accepted an earlier request of the same
+// rejectedMidWait marks a rejection that came after etcd had accepted an earlier request of the same
 // wait.
-type interrupted struct{ error }
+type rejectedMidWait struct{ error }
 
-func (i interrupted) Unwrap() error { return i.error }
+func (e rejectedMidWait) Unwrap() error { return e.error }

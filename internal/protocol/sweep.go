@@ -30,8 +30,8 @@ type sweeper struct {
 	lease  *etcd.Lease
 
 	// The result of the previous sweep:
-	revision int64           // a revision that etcd had committed before the keys were listed
-	foreign  map[string]bool // keys that were not recognized as the client's
+	prevRevision int64           // a revision that etcd had committed before the keys were listed
+	prevForeign  map[string]bool // keys that were not recognized as the client's
 }
 
 // run sweeps until the lease is lost. A client that has never released anything sends no requests.
@@ -70,8 +70,8 @@ func (s *sweeper) sweep(limit etcd.Limit) {
 	})
 
 	// The next sweep needs these to recognize a restored key; see isOurs.
-	s.revision = revision
-	s.foreign = foreign
+	s.prevRevision = revision
+	s.prevForeign = foreign
 }
 
 // isOurs reports whether the client wrote a key. When in doubt, it reports false.
@@ -81,11 +81,11 @@ func (s *sweeper) isOurs(limit etcd.Limit, key string) bool {
 	if names.Knows(name) || names.Knows(keys.QueueOf(name)) {
 		return true // the client has used the name recently
 	}
-	if s.foreign[key] || s.revision == 0 {
+	if s.prevForeign[key] || s.prevRevision == 0 {
 		return false // the previous sweep found the key too, or there was no previous sweep
 	}
 
 	// If the key is older than the sweep that didn't find it, a restore has brought it back.
 	kv, _, _ := s.client.etcd.Read(limit, key) // nil on error
-	return kv != nil && kv.ModRevision <= s.revision
+	return kv != nil && kv.ModRevision <= s.prevRevision
 }
