@@ -77,7 +77,7 @@ func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier
 	}
 	read := func(missed bool) error {
 		if !missed {
-			return nil
+			return nil // the watch has reported every change since the last read
 		}
 		waiting, err := c.hasWaiter(ctx, h, prefix, retrier)
 		if waiting {
@@ -89,7 +89,7 @@ func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier
 }
 
 // hasWaiter reads the queue entries under prefix, and reports whether one of them waits for h's
-// lock. It tells the retrier about each successful read.
+// lock. It tells the retrier about each successful read, so that a later rejection is retried.
 func (c *Client) hasWaiter(ctx context.Context, h *holds.Hold, prefix string, retrier *Retrier) (bool, error) {
 	// One entry is nearly always enough, and a queue can be long.
 	const wholeQueue = 0

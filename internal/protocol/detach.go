@@ -48,7 +48,7 @@ func (c *Client) Detach(ctx context.Context, h *holds.Hold, ttl time.Duration) (
 	grant := c.names.GrantOf(h)
 
 	callCtx, endCall := context.WithCancel(c.open)
-	defer endCall()
+	defer endCall() // tells the task when no one is waiting for the token any longer
 
 	// The channel is unbuffered so that the task knows whether the caller has received the token.
 	// The requests run in a task so that Close waits for the cleanup.
@@ -83,7 +83,7 @@ type detachResult struct {
 }
 
 // runDetach sends the requests of [Client.Detach], and delivers the result. It releases the lock
-// unless the caller has received a token. The call context is canceled when Detach returns or the
+// unless the caller has received a token. callCtx is canceled when Detach returns or the
 // client starts closing.
 func (c *Client) runDetach(
 	callCtx context.Context, g holds.Grant, ttl time.Duration, results chan<- detachResult,
@@ -129,7 +129,7 @@ func (c *Client) moveToNewLease(
 		return lease, 0, err
 	}
 
-	limit.Ctx = ctx
+	limit.Ctx = ctx // the move can be canceled, and shares the deadline
 	r := c.etcd.Commit(limit, &pb.TxnRequest{
 		Compare: keys.Written(g.Name, g.Token, int64(g.Lease.ID)),
 		Success: []*pb.RequestOp{keys.Put(g.Name, g.Value, lease)},
@@ -162,7 +162,7 @@ func (c *Client) undoDetach(g holds.Grant, newLease int64) {
 	// Release the lock under the client's own lease first, because after that no late request can
 	// move the key.
 	r := c.newRelease(c.etcd.Within(c.live), g, nil)
-	r.finishLater()
+	r.finishLater() // blocks, and retries until etcd responds or the lease is given up
 
 	if newLease == 0 {
 		return // etcd hasn't granted one
@@ -186,7 +186,7 @@ func (c *Client) Extend(outer context.Context, name string, token int64) (until 
 	ctx, cancel := c.callContext(outer)
 	defer cancel()
 	limit := c.etcd.Within(ctx)
-	began := time.Now() // etcd restarts the TTL later than this, so the result errs on the safe side
+	began := time.Now() // etcd restarts the TTL after this, so the result is conservative
 
 	lease, err := c.detachedLease(limit, name, token)
 	if err != nil {
@@ -263,7 +263,8 @@ func (c *Client) readWithFirstWaiter(limit etcd.Limit, name string) (lock, first
 		Success: []*pb.RequestOp{keys.Get(name), keys.EntryAfter(name, 0)},
 	})
 	switch {
-	case errors.Is(r.Err, rpctypes.ErrPermissionDenied): // the user may only be permitted the lock itself
+	case errors.Is(r.Err, rpctypes.ErrPermissionDenied):
+		// The user may have permission for the lock but not for its queue.
 		lock, _, err = c.etcd.Read(limit, name)
 		return lock, nil, err
 	case r.Err != nil:

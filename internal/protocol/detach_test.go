@@ -195,7 +195,8 @@ func TestRelease_HandoffFails(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			run(t, func(t *testing.T, etcd *server) {
-				a, b := etcd.newClientAt("a", soon), etcd.newClient("b") // slow enough not to resend
+				// The first client is slow enough not to resend.
+				a, b := etcd.newClientAt("a", soon), etcd.newClient("b")
 				token := a.mustDetach("lock")
 				w := b.startWait("lock")
 				time.Sleep(soon)

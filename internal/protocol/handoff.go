@@ -31,9 +31,9 @@ type release struct {
 	limit  etcd.Limit
 	grant  holds.Grant
 
-	localWaiter  holds.Want         // the first goroutine waiting in this client; zero if there is none
-	firstEntry   *mvccpb.KeyValue   // the first queue entry, as far as is known; nil if the queue seems empty
-	laterEntries []*mvccpb.KeyValue // the entries behind r.first; only for a slot
+	localWaiter  holds.Want         // the first goroutine waiting in this client, or zero
+	firstEntry   *mvccpb.KeyValue   // as far as is known; nil if the queue seems empty
+	laterEntries []*mvccpb.KeyValue // the entries behind r.firstEntry; only for a slot
 
 	token        int64 // the key's ModRevision when this client last wrote it
 	deleteOnly   bool  // delete the key even if there are waiters
@@ -42,8 +42,8 @@ type release struct {
 	lostErr      error // why the lock turned out not to be held; nil if it was
 }
 
-// guessQueue sets r.first from what the watches of the queue entry e have reported, or else from a
-// read. e may be nil. A wrong guess is safe, because the release's comparison then fails.
+// guessQueue sets r.firstEntry from what the watches of the queue entry e have reported, or else
+// from a read. e may be nil. A wrong guess is safe, because the release's comparison then fails.
 func (r *release) guessQueue(e *queue.Entry) {
 	if first, likely := e.Successor(); likely {
 		r.firstEntry = first
@@ -86,13 +86,14 @@ func (r *release) noteQueue(resp *pb.ResponseOp) {
 }
 
 // send commits transactions until the lock is released. If the lock passed to the local waiter,
-// send returns that waiter's fencing token.
+// send returns that waiter's fencing token. If the key turns out to have been changed by someone
+// else, it returns r.lostErr, even if it then succeeds in releasing that key.
 func (r *release) send() (newToken int64, err error) {
 	for {
 		r.removeAbandoned()
 		res := r.commit()
 		if res.Pending {
-			r.maybeApplied = true
+			r.maybeApplied = true // so that a changed key isn't mistaken for a lost lock
 		}
 
 		if res.Err != nil {
@@ -133,7 +134,7 @@ func (r *release) fallBackToDelete(err error) {
 	// prove that the queue is denied.
 	wasHandoff := r.firstEntry != nil
 	if !wasHandoff && errors.Is(err, rpctypes.ErrPermissionDenied) {
-		r.client.jobs.denyQueue(r.grant.Name)
+		r.client.jobs.denyQueue(r.grant.Name) // so that a job's later releases skip the queue
 	}
 }
 
@@ -157,7 +158,8 @@ func (r *release) passesLocally() bool {
 	return !r.deleteOnly && r.firstEntry == nil && r.localWaiter.Value != ""
 }
 
-// removeAbandoned deletes the first queue entry if it is abandoned.
+// removeAbandoned deletes the first queue entry if it belongs to no waiter, so that the lock isn't
+// handed to it.
 func (r *release) removeAbandoned() {
 	first := r.firstEntry
 	if r.deleteOnly || first == nil {
@@ -180,7 +182,7 @@ func (c *Client) abandoned(lease *etcd.Lease, name string, entry *mvccpb.KeyValu
 	if !keys.IsEntry(name, entry) {
 		return true // an external writer created the key
 	}
-	if !c.etcd.Owns(lease, entry.Lease) {
+	if !c.etcd.Owns(lease /* checked first */, entry.Lease) {
 		return false // it counts as another client's entry
 	}
 
@@ -191,7 +193,7 @@ func (c *Client) abandoned(lease *etcd.Lease, name string, entry *mvccpb.KeyValu
 // isQueuedWith reports whether this client is in the named queue with the given lease ID, or is
 // joining it.
 func (c *Client) isQueuedWith(name string, lease int64) bool {
-	return c.names.Status(name).MayBeHandoff(lease, math.MaxInt64)
+	return c.names.Status(name).MayBeHandoff(lease, math.MaxInt64 /* in the future */)
 }
 
 // mayBeHandoff reports whether kv, the key of the named lock, may have been handed off to this
@@ -244,7 +246,7 @@ func (r *release) deletion() *pb.TxnRequest { return r.ifOurs(nil, keys.Delete(r
 // or deletes the key if there is none.
 func (r *release) passOrDelete() *pb.TxnRequest {
 	op := keys.Delete(r.grant.Name)
-	if r.localWaiter.Value != "" {
+	if r.localWaiter.Value != "" { // a waiter's value is never empty
 		op = keys.Put(r.grant.Name, r.localWaiter.Value, int64(r.grant.Lease.ID))
 	}
 	noWaiters := keys.QueueEmpty(keys.QueueOf(r.grant.Name))
@@ -268,7 +270,7 @@ func (r *release) reconsider(kv *mvccpb.KeyValue) (again bool) {
 		// The key is unchanged, so it is the queue that has changed.
 		r.queueChanges++
 		if r.queueChanges >= maxHandoffTries {
-			r.deleteOnly = true
+			r.deleteOnly = true // the first waiter then acquires the lock by itself
 		}
 		return true
 	}

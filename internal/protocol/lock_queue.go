@@ -16,7 +16,8 @@ type oneLock struct {
 	name string
 }
 
-// tryFree sends a transaction only if there is no sign that other clients use the lock.
+// tryFree sends a transaction only if there is no sign that other clients use the lock. One such
+// sign is e, the queue entry from the client's previous wait, which is nil if there is none.
 func (l oneLock) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e *queue.Entry) result {
 	if e != nil || l.names.Status(l.name).Obstacle.Taken {
 		// The lock is probably contended. If it is free after all, the transaction that joins the

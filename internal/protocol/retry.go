@@ -57,6 +57,8 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	case errors.Is(err, holds.ErrClosed), errors.Is(err, etcd.ErrConnClosed):
 		return 0, false
 	case r.isRecoverable(err):
+		// The pause doesn't grow, so the call resumes soon after the error goes away. MaxBackoff is
+		// only a fraction of a second: the longest pause between the retries of one request.
 		return etcd.MaxBackoff, true
 	case !r.accepted: // etcd has rejected the call from the start
 		return 0, false
@@ -75,7 +77,7 @@ func (r *Retrier) Backoff(err error) (pause time.Duration, ok bool) {
 	return pause, rejectedFor < maxRejected
 }
 
-// isRecoverable reports whether err can clear without a restart of the program.
+// isRecoverable reports whether err may go away while the program keeps running.
 func (r *Retrier) isRecoverable(err error) bool {
 	switch {
 	case errors.Is(err, holds.ErrLost):
@@ -83,12 +85,15 @@ func (r *Retrier) isRecoverable(err error) bool {
 	case errors.Is(err, rpctypes.ErrNoSpace):
 		return true // an operator can free up space
 	case errors.Is(err, etcd.ErrTwoClusters) && r.accepted:
-		return true // clears one TTL after a restore
+		return true // a restore looks like a second cluster, but only for one TTL
 	}
+
+	// A login that used to work probably fails because the password is being rotated.
 	return etcd.IsRotating(err) || etcd.Classify(err).Transient
 }
 
-// repeat calls the attempt function, with backoff, until ctx is done or the Retrier gives up.
+// repeat calls the attempt function, with backoff, until ctx is done or the Retrier gives up. An
+// attempt runs until it fails, so it never returns nil.
 func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 	for {
 		err := attempt()
@@ -104,8 +109,8 @@ func (r *Retrier) repeat(ctx context.Context, attempt func() error) error {
 	}
 }
 
-// rejectedMidWait marks a rejection that came after etcd had accepted an earlier request of the same
-// wait.
+// rejectedMidWait marks a rejection that came after etcd had accepted an earlier request of the
+// same wait.
 type rejectedMidWait struct{ error }
 
 func (e rejectedMidWait) Unwrap() error { return e.error }

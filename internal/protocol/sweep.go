@@ -34,7 +34,8 @@ type sweeper struct {
 	prevForeign  map[string]bool // keys that were not recognized as the client's
 }
 
-// run sweeps until the lease is lost. A client that has never released anything sends no requests.
+// run sweeps until the lease is lost. A client that has never released anything sends no requests,
+// because a restore can only bring back keys that were deleted.
 func (s *sweeper) run() {
 	ctx, cancel := s.client.callContext(s.lease.Context())
 	defer cancel()
@@ -50,13 +51,13 @@ func (s *sweeper) run() {
 // sweep lists the lease's keys, and removes those that the client wrote but is no longer using.
 func (s *sweeper) sweep(limit etcd.Limit) {
 	c := s.client
-	revision := c.etcd.Revision()
+	revision := c.etcd.Revision() // taken first, so that the listing covers every write up to it
 	attached, err := c.etcd.Attached(limit, s.lease)
 	if err != nil {
 		return // the next sweep tries again
 	}
 
-	var mu sync.Mutex // guards foreign
+	var mu sync.Mutex // guards the foreign map
 	foreign := map[string]bool{}
 	listed := slices.Collect(maps.Keys(attached))
 	syncutil.ForEach(listed, maxOperations, func(key string) {

@@ -32,8 +32,8 @@ func (c *Client) LockWait(
 // maxWrapUp limits how long a failed wait may take to look up the holder and leave the queue.
 const maxWrapUp = 250 * time.Millisecond
 
-// wrapUp runs before a wait returns the error err. It waits for the client to withdraw from the
-// given names, and returns the obstacle with an up-to-date holder.
+// wrapUp runs before a wait returns the error err. It waits for the client to delete the keys that
+// it wrote for the given names, and returns the obstacle with an up-to-date holder.
 //
 // readHolder reads the holder's current value, and returns "" if it can't. It is nil for a
 // semaphore.
@@ -45,7 +45,7 @@ func (c *Client) wrapUp(
 		return obstacle // the caller wants to return now
 	}
 	if errors.Is(err, etcd.ErrNoAnswer) || !c.responding(obstacle) {
-		return obstacle // both steps need etcd
+		return obstacle // reading the holder and deleting the keys both need etcd
 	}
 
 	ctx, cancel := context.WithTimeout(c.open, maxWrapUp) // not extended by a process pause
@@ -140,7 +140,7 @@ func (c *Client) waitExtension(limit etcd.Limit, name string) time.Duration {
 	state := c.names.Status(name).State
 	if state == holds.Queued || state == holds.Held {
 		// While the client is queued or holds the lock, the wait survives an etcd outage.
-		return limit.Patience
+		return limit.Patience // check again after another timeout
 	}
 	return c.etcd.Extension(limit)
 }
@@ -151,6 +151,9 @@ func (c *Client) explainWait(
 	outer context.Context, name string, w *holds.Waiter, err error,
 ) (holds.Obstacle, error) {
 	status := c.names.Status(name)
+
+	// An obstacle that cleared before w began to wait doesn't count. One that cleared just before
+	// the caller gave up still does.
 	obstacle := c.blameHolder(outer, w.Met(status.Obstacle))
 	obstacle.Err = c.etcd.LastErr()
 
@@ -160,7 +163,8 @@ func (c *Client) explainWait(
 		err = fmt.Errorf("%w: %w", etcd.ErrNoAnswer, err)
 	}
 
-	// A holder in another client is only known from before the outage.
+	// During an outage, don't blame a holder in another client, which may have released the lock
+	// since etcd last responded.
 	if c.unhealthy() && status.Hold == nil {
 		obstacle.Taken = false
 	}
@@ -174,6 +178,6 @@ func (c *Client) waitResult(o holds.Outcome) (*holds.Hold, holds.Obstacle, error
 	}
 
 	h, err := c.checkAcquired(o.Hold)
-	obstacle := holds.Obstacle{Taken: o.Waited}
+	obstacle := holds.Obstacle{Taken: o.Waited} // stays zero if no one was in the way
 	return h, obstacle.Past(), err
 }
