@@ -36,7 +36,7 @@ func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan stru
 		return signal
 	}
 
-	ctx, cancel := context.WithCancel(t.open)
+	ctx, cancel := context.WithCancel(t.clientOpen)
 	h.contention.stop = cancel
 	t.tasks.Go(func() {
 		found := await(ctx)

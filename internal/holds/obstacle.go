@@ -43,7 +43,7 @@ func (o Obstacle) Or(earlier Obstacle) Obstacle {
 // Met returns the obstacle that w ran into during its wait. That is o, or the zero Obstacle if o
 // was cleared before w began to wait.
 func (w *Waiter) Met(o Obstacle) Obstacle {
-	if !o.Taken && o.Cleared.Before(w.called) {
+	if !o.Taken && o.Cleared.Before(w.calledAt) {
 		return Obstacle{}
 	}
 	return o
@@ -60,8 +60,8 @@ func (r *record) obstacleLocked() Obstacle {
 	return Obstacle{}
 }
 
-// stored returns o in the form that a record stores, which is nil for the zero Obstacle.
-func stored(o Obstacle) *Obstacle {
+// nilIfZero returns o in the form that a record stores, which is nil for the zero Obstacle.
+func nilIfZero(o Obstacle) *Obstacle {
 	if o == (Obstacle{}) {
 		return nil
 	}

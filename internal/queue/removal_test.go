@@ -13,9 +13,9 @@ func TestRemoval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, lock := removal{20, time.Now()}, NewMirror("lock", false)
 		require.Zero(t, r.remaining(&lock), "no watch")
-		lock.watch = &openWatch{from: 20}
+		lock.watch = &openWatch{openedAt: 20}
 		require.Zero(t, r.remaining(&lock), "the watch on the lock was opened too late")
-		lock.watch.from = 19
+		lock.watch.openedAt = 19
 		require.Equal(t, maxHandoffGap, r.remaining(&lock))
 		require.Zero(t, removal{}.remaining(&lock))
 

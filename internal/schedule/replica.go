@@ -23,21 +23,21 @@ const (
 // A Replica is what one call to Schedule knows about its job. It is immutable: methods that change
 // it return a copy.
 type Replica struct {
-	schedule func(time.Time) time.Time
-	spread   time.Duration // range of the jitter that the schedule adds on every call; 0 for none
-	started  time.Time     // when the call began
+	schedule    func(time.Time) time.Time
+	jitterRange time.Duration // range of the jitter that the schedule adds on every call; 0 for none
+	started     time.Time     // when the call began
 
-	record   keys.Record // as last read; another replica may have changed it since
-	revision int64       // the tick key's revision at that read
-	complete bool        // that read included the recorded next tick
-	seen     time.Time   // when the replica first read the record's tick
+	record        keys.Record // as last read; another replica may have changed it since
+	revision      int64       // the tick key's revision at that read
+	hasFullRecord bool        // that read included the recorded next tick
+	tickSeenAt    time.Time   // when the replica first read the record's tick
 
 	failedTick time.Time     // tick of this replica's failed run, until the next read
 	backoff    time.Duration // after the last failure; 0 if the job is not failing
 	retryAt    time.Time     // when that backoff is over
 
-	reviewAt time.Time // when to compare the recorded next tick with the schedule; zero for never
-	outdated bool      // that comparison found the recorded tick missing or different
+	reviewAt        time.Time // when to compare the recorded next tick with the schedule; zero for never
+	mustCorrectNext bool      // that comparison found the recorded tick missing or different
 }
 
 // New returns the Replica for a Schedule call that starts at now. schedule returns the first tick
@@ -52,7 +52,7 @@ func New(schedule func(time.Time) time.Time, now time.Time) Replica {
 	}
 	latest := slices.MaxFunc(ticks, time.Time.Compare)
 	earliest := slices.MinFunc(ticks, time.Time.Compare)
-	r.spread = latest.Sub(earliest)
+	r.jitterRange = latest.Sub(earliest)
 	return r
 }
 
@@ -70,8 +70,8 @@ func (r Replica) At(now time.Time) Replica {
 	if now.Before(r.started) {
 		r.started = now
 	}
-	if now.Before(r.seen) {
-		r.seen = now
+	if now.Before(r.tickSeenAt) {
+		r.tickSeenAt = now
 	}
 
 	// Setting the clock back must not lengthen a backoff.
@@ -93,17 +93,17 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, perm
 	tickChanged := !record.Tick.Equal(r.record.Tick)
 	keyExists := revision != 0
 
-	complete := permitted
+	hasFullRecord := permitted
 	nextUnrecorded := false
 	switch {
 	case tickChanged && !keyExists:
 		// An operator deleted the key, so rely on memory.
 		record = r.record
-		complete = false
+		hasFullRecord = false
 
 	case tickChanged:
 		// A tick was completed, so the job is not failing.
-		r.seen = now
+		r.tickSeenAt = now
 		r.backoff = 0
 		r.retryAt = time.Time{}
 
@@ -118,14 +118,14 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, perm
 
 	r.record = record
 	r.revision = revision
-	r.complete = complete
+	r.hasFullRecord = hasFullRecord
 	r.failedTick = time.Time{}
 
 	// Replicas that disagree overwrite each other's next tick, but only once per review.
 	reviewing := r.reviewIsDue(now)
-	disagrees := complete && r.expectsOtherTick()
-	mayOverwrite := reviewing || r.outdated || nextUnrecorded
-	r.outdated = disagrees && mayOverwrite
+	disagrees := hasFullRecord && r.expectsOtherTick()
+	mayOverwrite := reviewing || r.mustCorrectNext || nextUnrecorded
+	r.mustCorrectNext = disagrees && mayOverwrite
 
 	switch {
 	case !permitted:
@@ -150,7 +150,7 @@ func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
 
 	postponed := r
 	postponed.reviewAt = now.Add(reviewInterval)
-	postponed.outdated = false
+	postponed.mustCorrectNext = false
 	if postponed.Decide(now).Action != Wait {
 		return r, false // there is something to do even without the review
 	}
@@ -202,7 +202,7 @@ func (r Replica) Recorded(u keys.Update) Replica {
 	// Skip an update that changes the tick: it starts the schedule, and the next read picks it up.
 	if u.Tick.Equal(r.record.Tick) {
 		r.record = u.Record
-		r.outdated = false
+		r.mustCorrectNext = false
 	}
 	return r
 }

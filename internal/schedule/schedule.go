@@ -51,7 +51,7 @@ func (r Replica) Decide(now time.Time) Decision {
 		return Decision{Action: Stop, Tick: from}
 	}
 	if first.After(now) {
-		if r.outdated { // the recorded next tick is missing, or comes from another schedule
+		if r.mustCorrectNext { // the recorded next tick is missing, or comes from another schedule
 			return Decision{Action: Record, Update: r.record.Expect(from, first)}
 		}
 		return Decision{Action: Wait, Until: first}
@@ -60,7 +60,7 @@ func (r Replica) Decide(now time.Time) Decision {
 	// The record must show that a tick is due before the run starts. If the run is interrupted, the
 	// next replica would otherwise see a schedule change, and skip the tick. A record that was
 	// written with a faster clock is left alone; see recordIsAhead.
-	showsNothingDue := r.complete && r.record.Next.After(now)
+	showsNothingDue := r.hasFullRecord && r.record.Next.After(now)
 	fromFasterClock := r.record.Tick.After(from)
 	if showsNothingDue && !fromFasterClock {
 		return Decision{Action: Record, Update: r.record.Expect(from, first)}
@@ -120,7 +120,7 @@ func (r Replica) firstTick() (from, first time.Time) {
 // tick ahead. Such a record is trusted to have completed only the ticks up to limit. If the fast
 // replica is still running, it updates the record again before the tick after limit.
 func (r Replica) recordIsAhead() (limit time.Time, ahead bool) {
-	limit = r.next(r.seen)
+	limit = r.next(r.tickSeenAt)
 	return limit, !limit.IsZero() && r.record.Origin().After(limit)
 }
 
@@ -131,7 +131,7 @@ func (r Replica) isJitter(recorded, own time.Time) bool {
 	delay := recorded.Sub(own)
 	dueAtStart := !own.After(r.started)
 
-	if r.spread == 0 {
+	if r.jitterRange == 0 {
 		// The schedule adds no jitter per call, but it may add an offset that each process draws
 		// when it starts. Treating that as a schedule change would lose the run whenever a replica
 		// starts between the two ticks. Such an offset may be up to half the interval.
@@ -139,7 +139,7 @@ func (r Replica) isJitter(recorded, own time.Time) bool {
 		return dueAtStart && delay < interval/2
 	}
 
-	if !dueAtStart && delay/2 > r.spread {
+	if !dueAtStart && delay/2 > r.jitterRange {
 		// Waiting for the recorded tick would lose this one. The real jitter may exceed the sample,
 		// hence the factor of two.
 		return false

@@ -15,11 +15,11 @@ type Feed[T any] struct {
 	callback func(v T, missed int) // missed is how many values were dropped before v
 	tasks    *Group                // runs deliver
 
-	mu         sync.Mutex // guards the fields below
-	pending    []feedItem[T]
-	missed     int   // values dropped since the last one that was buffered
-	total      int64 // values dropped in total
-	delivering bool  // whether deliver is running; it exits when pending is empty
+	mu          sync.Mutex // guards the fields below
+	pending     []feedItem[T]
+	missed      int   // values dropped since the last one that was buffered
+	totalMissed int64 // values dropped in total
+	delivering  bool  // whether deliver is running; it exits when pending is empty
 }
 
 // A feedItem holds the arguments for one call of a [Feed]'s callback.
@@ -54,7 +54,7 @@ func (f *Feed[T]) Add(v T) {
 
 	if len(f.pending) >= maxPending {
 		f.missed++
-		f.total++
+		f.totalMissed++
 		return
 	}
 
@@ -70,7 +70,7 @@ func (f *Feed[T]) Add(v T) {
 func (f *Feed[T]) Missed() int64 {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.total
+	return f.totalMissed
 }
 
 // deliver passes the buffered values to the callback until there are none left.
