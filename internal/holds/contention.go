@@ -37,7 +37,7 @@ func (t *Table) Contended(h *Hold, await func(context.Context) bool) <-chan stru
 	}
 
 	ctx, cancel := context.WithCancel(t.clientOpen)
-	h.contention.stop = cancel
+	h.contention.stop = cancel // called when h ends or a waiter is found
 	t.tasks.Go(func() {
 		found := await(ctx)
 		if found {

@@ -9,9 +9,9 @@ import "time"
 type Obstacle struct {
 	Taken         bool      // someone else holds the lock
 	Holder        string    // the holder's value, or "" if unknown
-	HolderIsStale bool      // Holder may be stale, because the client isn't watching the holder's key
+	HolderIsStale bool      // Holder may be stale, because the client isn't watching its key
 	Cleared       time.Time // when Taken stopped being true; zero if it still is, or never was
-	Err           error     // etcd's last error, if it hasn't responded since; never set by the Table
+	Err           error     // etcd's last error, if it hasn't responded since; not set by the Table
 }
 
 // HeldBy returns the [Obstacle] for a lock that is held with the given value.

@@ -60,6 +60,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 		list = append(list, holder)
 	}
 
+	// A semaphore's slots share a queue name, and any other lock's queue has the lock's name.
 	// Compare slots as numbers, so that slot 2 comes before slot 10.
 	slices.SortFunc(list, func(a, b Holder) int {
 		return cmp.Or(strings.Compare(a.queue(), b.queue()), cmp.Compare(a.Slot, b.Slot))

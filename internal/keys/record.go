@@ -75,6 +75,7 @@ func ParseRecord(tick, run, status *mvccpb.KeyValue) (r Record, ok bool) {
 		}
 	}
 
+	// From here on, a missing key has an empty value and revisions of 0.
 	tick = OrZero(tick)
 	run = OrZero(run)
 	status = OrZero(status)
@@ -109,7 +110,9 @@ type Update struct {
 	writeTick, writeRun bool
 }
 
-// Start returns the update for a schedule that starts at now.
+// Start returns the update for a schedule that starts at the given time. It stores that time as the
+// last completed tick, so that only later ticks are due. The next function returns the first tick
+// after its argument.
 func (r Record) Start(now time.Time, next func(time.Time) time.Time) Update {
 	// Avoid whole seconds: clients built from commit dba4b9b mistake a whole second that is not in
 	// their schedule for a schedule change.
@@ -121,7 +124,8 @@ func (r Record) Start(now time.Time, next func(time.Time) time.Time) Update {
 	return Update{Record: r, writeTick: true}
 }
 
-// Expect returns the update for a schedule whose first tick after from is next.
+// Expect returns the update for a schedule's next tick. The from parameter is the time that the
+// tick was computed from.
 func (r Record) Expect(from, next time.Time) Update {
 	r.Next = next
 	r.From = time.Time{}
@@ -177,6 +181,8 @@ func (u Update) BackOff() Update {
 // ones that the user has permission for.
 func (u Update) Puts(job string, n int) (ops []*pb.RequestOp) {
 	const noLease = 0
+
+	// The keys are in the order tick, run, status.
 	mayWriteRun := n > 1
 	mayWriteStatus := n > 2
 

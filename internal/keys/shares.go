@@ -24,7 +24,7 @@ func ReplicaOf(name string, kv *mvccpb.KeyValue) (r Replica, ok bool) {
 	_, partitions, _, validValue := ParseWaiter(SlotQueue(semaphore), string(kv.Value))
 
 	r = Replica{Joined: kv.ModRevision, Partitions: partitions}
-	return r, validKey && validValue && kv.Lease != 0
+	return r, validKey && validValue && kv.Lease != 0 // a replica's key always has a lease
 }
 
 // A Share is one replica's portion of the partitions.
@@ -46,7 +46,9 @@ func ShareOf(replicas []Replica, joined int64) Share {
 		return cmp.Or(cmp.Compare(b.Partitions, a.Partitions), cmp.Compare(a.Joined, b.Joined))
 	})
 
-	// Split off one group after another, from the highest partitions down.
+	// Split off one group after another, from the highest partitions down. A group is the replicas
+	// that divide one range of partitions evenly. There is only one unless the partition counts
+	// differ.
 	for len(replicas) > 0 {
 		group, from := firstGroup(replicas)
 		rank := slices.IndexFunc(group, func(r Replica) bool { return r.Joined == joined })
@@ -55,7 +57,7 @@ func ShareOf(replicas []Replica, joined int64) Share {
 			return Share{
 				Size:   (partitions - rank + len(group) - 1) / len(group), // rounded up
 				From:   from,
-				Common: group[len(group)-1].Partitions,
+				Common: group[len(group)-1].Partitions, // the lowest count in the group
 				Rank:   rank,
 			}
 		}

@@ -24,7 +24,7 @@ const (
 // it return a copy.
 type Replica struct {
 	schedule    func(time.Time) time.Time
-	jitterRange time.Duration // range of the jitter that the schedule adds on every call; 0 for none
+	jitterRange time.Duration // of the jitter that the schedule adds on every call; 0 for none
 	started     time.Time     // when the call began
 
 	record        keys.Record // as last read; another replica may have changed it since
@@ -36,14 +36,14 @@ type Replica struct {
 	backoff    time.Duration // after the last failure; 0 if the job is not failing
 	retryAt    time.Time     // when that backoff is over
 
-	reviewAt        time.Time // when to compare the recorded next tick with the schedule; zero for never
-	mustCorrectNext bool      // that comparison found the recorded tick missing or different
+	reviewAt        time.Time // when to review the recorded next tick; zero for never
+	mustCorrectNext bool      // that review found the recorded tick missing or different
 }
 
 // New returns the Replica for a Schedule call that starts at now. schedule returns the first tick
 // after a given time.
 func New(schedule func(time.Time) time.Time, now time.Time) Replica {
-	r := Replica{schedule: schedule, started: now, reviewAt: now}
+	r := Replica{schedule: schedule, started: now, reviewAt: now} // the first read is a review
 
 	// A schedule with jitter returns different ticks for the same argument.
 	ticks := make([]time.Time, jitterSamples)
@@ -87,7 +87,8 @@ func (r Replica) At(now time.Time) Replica {
 }
 
 // Observe returns the replica's state after reading the record. revision is the tick key's
-// revision, and permitted reports whether the user has permission for all of the record's keys.
+// revision, or 0 if the key is missing, and permitted reports whether the user has permission for
+// all of the record's keys.
 func (r Replica) Observe(now time.Time, record keys.Record, revision int64, permitted bool) Replica {
 	// Compare values, because a restored cluster may repeat a revision.
 	tickChanged := !record.Tick.Equal(r.record.Tick)
@@ -107,8 +108,8 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, perm
 		r.backoff = 0
 		r.retryAt = time.Time{}
 
-		// Older clients record no next tick. Once keeps the recorded one, although its run moves
-		// the ticks of a schedule that counts from the last run.
+		// Older clients record no next tick. Client.Once keeps the recorded one, although its run
+		// moves the ticks of a schedule that counts from the last run.
 		nextUnrecorded = record.Next.IsZero() || record.Next.Equal(r.record.Next)
 
 	case keyExists && revision != r.revision:
@@ -119,9 +120,10 @@ func (r Replica) Observe(now time.Time, record keys.Record, revision int64, perm
 	r.record = record
 	r.revision = revision
 	r.hasFullRecord = hasFullRecord
-	r.failedTick = time.Time{}
+	r.failedTick = time.Time{} // set by Finish, only for the backoff that this read starts
 
-	// Replicas that disagree overwrite each other's next tick, but only once per review.
+	// Replicas that disagree overwrite each other's next tick, but only once per review. A
+	// correction that is still pending, or a next tick that was not recorded, needs no review.
 	reviewing := r.reviewIsDue(now)
 	disagrees := hasFullRecord && r.expectsOtherTick()
 	mayOverwrite := reviewing || r.mustCorrectNext || nextUnrecorded
@@ -160,7 +162,8 @@ func (r Replica) SkipReview(now time.Time) (_ Replica, skipped bool) {
 // backOff doubles the backoff after a run has failed on any replica. record has just been read, and
 // r.record is still the previous one.
 func (r Replica) backOff(now time.Time, record keys.Record) Replica {
-	// If the run was another replica's, only the record can tell which tick it was for.
+	// If the run was another replica's, r.failedTick is zero, and only the record can tell which
+	// tick it was for.
 	failedTick := r.failedTick
 	isNewAttempt := !record.Attempt.Ended.Equal(r.record.Attempt.Ended)
 	if failedTick.IsZero() && isNewAttempt && record.Attempt.Outcome == keys.Failed {
@@ -219,7 +222,7 @@ func (r Replica) Finish(
 
 	failure := r.record.Fail(keys.Attempt{Tick: d.Tick, Ended: ended, Outcome: outcome})
 	if outcome == keys.Panicked { // a retry would crash every replica in turn
-		return r, failure.Skip(d.Next)
+		return r, failure.Skip(d.Next) // marks the tick as complete
 	}
 
 	// Like the other replicas, this one starts its backoff when it reads the update.

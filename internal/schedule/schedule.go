@@ -8,6 +8,14 @@
 // A tick is a time at which the job is due. The record holds the last completed tick, and the next
 // tick that its writer expected, which reveals a schedule change. In a periodic review, a replica
 // compares that next tick with its own, and corrects the record if they differ.
+//
+// The record's origin is the time after which ticks are due: the last completed tick, or a later
+// time if a schedule change has skipped the ticks in between. A zero time means that there is no
+// such tick, or that it is unknown. An etcd user may lack permission for the key that stores the
+// next tick, and its replica then works without the full record.
+//
+// A schedule is a function that returns the first tick after a given time. It may add random
+// jitter, whose range a replica estimates by sampling when it starts.
 package schedule
 
 import (
@@ -59,7 +67,8 @@ func (r Replica) Decide(now time.Time) Decision {
 
 	// The record must show that a tick is due before the run starts. If the run is interrupted, the
 	// next replica would otherwise see a schedule change, and skip the tick. A record that was
-	// written with a faster clock is left alone; see recordIsAhead.
+	// written with a faster clock is left alone, because this replica's clock may be the wrong one.
+	// Only for such a record does firstTick count from before the last completed tick.
 	showsNothingDue := r.hasFullRecord && r.record.Next.After(now)
 	fromFasterClock := r.record.Tick.After(from)
 	if showsNothingDue && !fromFasterClock {
@@ -74,10 +83,12 @@ func (r Replica) Decide(now time.Time) Decision {
 }
 
 // firstTick returns the first tick that hasn't completed, or zero if the schedule has no more
-// ticks. from is the time that the tick was computed from.
+// ticks. It also returns the time that the tick was computed from.
 func (r Replica) firstTick() (from, first time.Time) {
+	// A record from a replica with a fast clock is trusted only up to a limit: the first tick after
+	// this replica read it.
 	if limit, ahead := r.recordIsAhead(); ahead {
-		return limit, r.next(limit) // a fast clock must not suppress the ticks after limit
+		return limit, r.next(limit) // a fast clock must not suppress the later ticks
 	}
 
 	from = r.record.Origin()
@@ -152,7 +163,8 @@ func (r Replica) isJitter(recorded, own time.Time) bool {
 // latestTick returns the last tick at or before now, and the tick after that. tick must be one that
 // has already passed. A single run catches up on all the ticks in between.
 func (r Replica) latestTick(tick, now time.Time) (latest, next time.Time) {
-	// After a long downtime, skip to the last day's ticks if there are any.
+	// After a long downtime, skip to the last day's ticks if there are any, so that the loop below
+	// doesn't visit every missed tick.
 	if dayAgo := now.AddDate(0, 0, -1); tick.Before(dayAgo) {
 		if next := r.next(dayAgo); !next.IsZero() && !next.After(now) {
 			tick = next

@@ -273,7 +273,7 @@ func (w *world) finishRun() {
 	if outcome != keys.Failed {
 		w.completed = r.Tick
 		w.duties = slices.DeleteFunc(w.duties, func(d duty) bool { return !d.from.After(r.Tick) })
-		for i, d := range w.duties { // a run also covers the ticks that it may have drawn differently
+		for i, d := range w.duties { // a run also covers ticks that it may have drawn differently
 			w.duties[i].optional = d.optional || !d.due.After(r.began)
 		}
 	}

@@ -7,6 +7,20 @@
 //
 // Decisions affect only who tries which partition and when. Mutual exclusion comes from the lock
 // that a worker acquires before it starts on its partition.
+//
+// # Terms
+//
+//   - A worker runs one partition on this replica. It may not hold the partition's lock, because it
+//     can still be acquiring it or be backing off. A partition that no one has locked has the
+//     fencing token 0.
+//   - A replica's share is how many partitions it should work on. They come from its range, which
+//     starts at [keys.Share.From]. That is 0 unless replicas disagree on the partition count, in
+//     which case the lower partitions may be left to the replicas that know only those.
+//   - A replica's rank is its position, from 0, among the replicas that divide the same range.
+//   - Membership has settled once no replica has joined or left for a few seconds. Only then does a
+//     replica give up partitions.
+//   - In a takeover, a replica exceeds its share to work on partitions that have stayed free. It
+//     keeps them by postponing the time at which membership counts as settled.
 package shard
 
 import (
@@ -109,7 +123,8 @@ func (b Balancer) Decide(now time.Time, v View) (Balancer, Decision) {
 	b.trackFree(now, len(free), v.Acquiring)
 	if b.takeoverDue(now) {
 		// The replica that should take the free partitions may be dead. Take at least one of them,
-		// even beyond this replica's share, and keep them until its lease has expired.
+		// even beyond this replica's share, and keep them until its lease has expired. The portion
+		// is sized so that several replicas try each partition, in case one of them is dead too.
 		portion := 1 + takeoverAttempts*len(free)/takers
 		missing = max(missing, portion)
 		b.settlesAt = now.Add(takeoverTTLs * b.ttl)
@@ -129,6 +144,7 @@ func (b Balancer) Decide(now time.Time, v View) (Balancer, Decision) {
 
 // trackMembership restarts settleDelay if a replica has joined or left.
 func (b *Balancer) trackMembership(now time.Time, replicas []keys.Replica) {
+	// Joined is the revision of a replica's key, so even a replica that restarts changes the sum.
 	var checksum int64
 	for _, r := range replicas {
 		checksum += r.Joined
@@ -220,7 +236,7 @@ func pickToStart(free []int, n, rank, takers int) []int {
 
 // pickToStop returns up to n of a replica's own partitions, newest first. A replica that restarts
 // thus gets its old partitions back, because those are the ones that the others acquired most
-// recently. pickToStop reorders own.
+// recently. pickToStop reorders the slice that it is given.
 func pickToStop(own []int, n int, share keys.Share, tokens map[int]int64) (stop []int) {
 	if n <= 0 {
 		return nil
@@ -237,7 +253,8 @@ func pickToStop(own []int, n int, share keys.Share, tokens map[int]int64) (stop 
 	slices.SortFunc(own, func(a, b int) int { return cmp.Compare(acquiredAt(b), acquiredAt(a)) })
 
 	for _, partition := range own {
-		// Replicas with smaller shares may not know the higher partitions.
+		// Only the partitions below share.Common are known to every replica that divides this
+		// range.
 		othersCanTake := partition < share.Common
 		if len(stop) < n && othersCanTake {
 			stop = append(stop, partition)
