@@ -30,7 +30,7 @@ type child struct {
 	killedAt   time.Duration // when the descendants were first sent SIGKILL, or 0
 	warned     bool          // warnIfStuck has printed its message
 
-	settings *unix.Termios // the terminal's original settings; nil if they need not be restored
+	termios *unix.Termios // the terminal's original settings; nil if they need not be restored
 }
 
 // startChild starts the command.
@@ -45,7 +45,7 @@ func startChild(argv []string) (*child, error) {
 		terminal.ForegroundOf(unix.Stdout) == runGroup
 	sysAttr := &syscall.SysProcAttr{Setpgid: true, Foreground: foreground}
 	proc.SetParentDeathSignal(sysAttr, unix.SIGKILL) // the command must not outlive its guard
-	c := &child{runGroup: runGroup, running: true, settings: terminal.SettingsUnder(runGroup)}
+	c := &child{runGroup: runGroup, running: true, termios: terminal.SettingsIfForeground(runGroup)}
 
 	// If `locker run` is a systemd service, Gate has to replace its PID with the command's.
 	isService := slices.ContainsFunc(pidVariables, func(name string) bool { return os.Getenv(name) == runPID })
@@ -141,9 +141,9 @@ func (c *child) leaveTerminal() {
 	// chance to do so.
 	killed := errors.As(c.result, new(exit.BySignal))
 	if !killed {
-		c.settings = nil
+		c.termios = nil
 	}
-	terminal.TakeBack(c.group, c.runGroup, c.settings)
+	terminal.TakeBack(c.group, c.runGroup, c.termios)
 }
 
 // warnIfStuck prints a warning, once, if processes are still alive a second after the first
@@ -171,8 +171,8 @@ func (c *child) resume() {
 
 	case unix.SIGTTIN, unix.SIGTTOU:
 		// The command needs the terminal, which it may only take over from `locker run`.
-		c.settings = terminal.SettingsUnder(c.runGroup)
-		if c.settings == nil {
+		c.termios = terminal.SettingsIfForeground(c.runGroup)
+		if c.termios == nil {
 			return // retry on the next call, when `locker run` may be in the foreground
 		}
 		terminal.SetForeground(c.group)

@@ -63,7 +63,7 @@ func Main(args []string) error {
 	// The guard's exit status can't distinguish signal N from a command that exits with 128+N.
 	var bySignal exit.BySignal
 	errors.As(err, &bySignal) // leaves it 0 if there was no signal
-	fmt.Fprintln(socket, int(bySignal), s.cutShort)
+	fmt.Fprintln(socket, int(bySignal), s.jobsCutShort)
 	return err
 }
 

@@ -26,14 +26,14 @@ type Process struct {
 	Exited   chan struct{} // closed when the guard has exited
 	Deadline time.Duration // the last deadline sent; 0 until the command is allowed to start
 	spared   []int         // processes that predate the guard, as after exec in a script
-	settings *unix.Termios // terminal settings before the command started; nil in the background
+	termios  *unix.Termios // terminal settings before the command started; nil in the background
 }
 
 // Start starts a guard, which starts the command once it receives a deadline in the future. If
 // leaveRunning is set, the guard spares the processes that the command leaves behind, unless it has
 // had to terminate or kill the command.
 func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
-	g := &Process{Exited: make(chan struct{}), settings: terminal.SettingsUnder(unix.Getpgrp())}
+	g := &Process{Exited: make(chan struct{}), termios: terminal.SettingsIfForeground(unix.Getpgrp())}
 
 	// Wait4 fails unless this process already has children, as after exec in a script. They don't
 	// belong to the command, so killAll must spare them.
@@ -179,7 +179,7 @@ func (g *Process) Stop() {
 // killAll kills the command's processes in place of a guard that was itself killed.
 func (g *Process) killAll() {
 	group, _, _ := g.responses()
-	defer terminal.TakeBack(group, unix.Getpgrp(), g.settings)
+	defer terminal.TakeBack(group, unix.Getpgrp(), g.termios)
 
 	// Repeat until none is left, because a process can fork between the listing and the signal.
 	deadline := time.Now().Add(killTimeout)

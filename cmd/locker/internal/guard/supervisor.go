@@ -37,18 +37,18 @@ type supervisor struct {
 	leaveRunning bool // don't wait for or kill the processes that the command leaves behind
 
 	// The state that follows from the orders, or from their absence:
-	deadline    time.Duration
-	killNow     bool // kill everything, because `locker run` ordered it or has exited
-	runDied     bool // `locker run` exited without that order, so it must have been killed
-	expired     bool // the deadline passed without an order
-	terminating bool // the command was sent SIGTERM because the locks are about to be lost
-	hurry       bool // a signal asked the command to exit
+	deadline       time.Duration
+	killNow        bool // kill everything, because `locker run` ordered it or has exited
+	runDied        bool // `locker run` exited without that order, so it must have been killed
+	deadlineMissed bool // the deadline passed without an order
+	termOrdered    bool // the command was sent SIGTERM because the locks are about to be lost
+	exitRequested  bool // a signal asked the command to exit
 
 	// The shutdown stages of the processes that the command leaves behind:
-	exitedAt  time.Duration // when the command exited; 0 while it runs
-	idleSince time.Duration // when they stopped working for it or the wait was cut short, or 0
-	signaled  bool          // they were sent SIGTERM and listed in a message
-	cutShort  bool          // some of them were still working for the command at that point
+	exitedAt           time.Duration // when the command exited; 0 while it runs
+	lingerStart        time.Duration // when they stopped working for it or the wait was cut short, or 0
+	leftBehindSignaled bool          // they were sent SIGTERM and listed in a message
+	jobsCutShort       bool          // some of them were still working for the command at that point
 }
 
 // run returns once the command and all its descendants have exited, or only the command if
@@ -69,7 +69,7 @@ func (s *supervisor) run() error {
 
 		// An order to kill has a zero deadline, which doesn't count as a missed one.
 		if !s.killNow && now >= s.deadline {
-			s.expired = true
+			s.deadlineMissed = true
 		}
 
 		justExited := !s.child.running && s.exitedAt == 0
@@ -79,7 +79,7 @@ func (s *supervisor) run() error {
 
 			// A command that was stopped because the locks may be lost must not leave anything
 			// running. A forwarded signal doesn't count.
-			wasStopped := s.killNow || s.expired || s.terminating
+			wasStopped := s.killNow || s.deadlineMissed || s.termOrdered
 			if s.leaveRunning && !wasStopped {
 				return s.child.result
 			}
@@ -113,7 +113,7 @@ func (s *supervisor) readOrders(now time.Duration) {
 			s.pass(o.signal, now)
 		}
 		if o.terminate == 1 {
-			s.terminating = true
+			s.termOrdered = true
 			s.child.signalAll(unix.SIGTERM)
 		}
 	}
@@ -128,14 +128,14 @@ func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	}
 
 	if s.child.running {
-		s.hurry = true // takes effect when the command exits
+		s.exitRequested = true // takes effect when the command exits
 		return
 	}
 
-	if s.idleSince == 0 {
+	if s.lingerStart == 0 {
 		// The guard is waiting for background jobs. Backdate the end of that wait, so that windDown
 		// terminates them immediately. Their work is unfinished, so the run must not succeed.
-		s.idleSince = now - lingerTimeout
+		s.lingerStart = now - lingerTimeout
 		if s.child.result == nil {
 			s.child.result = exit.BySignal(signal)
 		}
@@ -149,14 +149,14 @@ func (s *supervisor) windDown(now time.Duration) {
 		return
 	}
 
-	if s.idleSince == 0 && !s.shouldWaitForJobs(now) {
-		s.idleSince = now
+	if s.lingerStart == 0 && !s.shouldWaitForJobs(now) {
+		s.lingerStart = now
 	}
 
-	lingerOver := s.idleSince != 0 && now >= s.idleSince+lingerTimeout
-	if lingerOver && !s.signaled {
-		s.signaled = true
-		s.cutShort = proc.AtWork(s.child.group)
+	lingerOver := s.lingerStart != 0 && now >= s.lingerStart+lingerTimeout
+	if lingerOver && !s.leftBehindSignaled {
+		s.leftBehindSignaled = true
+		s.jobsCutShort = proc.HasBackgroundJobs(s.child.group)
 		s.child.terminateLeftBehind(s.advice())
 	}
 }
@@ -167,7 +167,7 @@ func (s *supervisor) advice() string {
 	switch {
 	case s.leaveRunning:
 		return "" // the locks may be lost, so nothing would have kept them running
-	case s.idleSince >= s.exitedAt+finishTimeout: // the guard has given up waiting for them
+	case s.lingerStart >= s.exitedAt+finishTimeout: // the guard has given up waiting for them
 		return "; end the script with `wait` to let them finish, or use -leave-running to keep them"
 	default:
 		return "; use -leave-running to keep them"
@@ -177,25 +177,25 @@ func (s *supervisor) advice() string {
 // shouldWaitForJobs reports whether the command, which has exited, has background jobs that may
 // still finish their work.
 func (s *supervisor) shouldWaitForJobs(now time.Duration) bool {
-	if s.hurry || exit.StatusOf(s.child.result) > exit.Signal {
+	if s.exitRequested || exit.StatusOf(s.child.result) > exit.Signal {
 		return false // a signal asked the command to exit, or killed it
 	}
 	if now >= s.exitedAt+finishTimeout {
 		return false
 	}
-	return proc.AtWork(s.child.group)
+	return proc.HasBackgroundJobs(s.child.group)
 }
 
 // mustKill reports whether it is time for SIGKILL.
 func (s *supervisor) mustKill(now time.Duration) bool {
-	survivedWindDown := s.idleSince != 0 && now >= s.idleSince+lingerTimeout+killDelay
-	return s.killNow || s.expired || survivedWindDown
+	survivedWindDown := s.lingerStart != 0 && now >= s.lingerStart+lingerTimeout+killDelay
+	return s.killNow || s.deadlineMissed || survivedWindDown
 }
 
 // result returns the outcome once all processes have exited.
 func (s *supervisor) result() error {
 	switch {
-	case s.expired && !s.terminating: // when terminating, `locker run` reports the reason itself
+	case s.deadlineMissed && !s.termOrdered: // when terminating, `locker run` reports the reason itself
 		return exit.Failure{
 			Status: exit.Lost,
 			Text: "the command was killed because `locker run` did not confirm in time " +

@@ -24,7 +24,7 @@ func AdoptOrphans() error { return nil }
 
 // AtWork reports whether any process still works for a command that has exited, meaning that it is
 // in the command's process group.
-func AtWork(group int) bool { return len(Group(group)) > 0 }
+func HasBackgroundJobs(group int) bool { return len(Group(group)) > 0 }
 
 // Family returns the command's process group, as [Group] does, because these systems offer no way
 // to find all descendants.
@@ -39,7 +39,7 @@ func AncestorsEnv(string) []string { return nil }
 
 // Emptied returns "the file" if standard output is an empty file, which the shell's redirection has
 // presumably truncated. It returns "" for a pipe or a file opened for appending.
-func Emptied() string {
+func TruncatedOutput() string {
 	info, err := os.Stdout.Stat()
 	flags, _ := unix.FcntlInt(1, unix.F_GETFL, 0)
 

@@ -75,9 +75,9 @@ func Family(group int, spared []int) (pids []int) {
 	return pids
 }
 
-// AtWork reports whether any process still works for a command that has exited, meaning that it is
+// HasBackgroundJobs reports whether any process still works for a command that has exited, meaning that it is
 // in the command's Unix session. Daemons don't count, because they start a new session.
-func AtWork(group int) bool {
+func HasBackgroundJobs(group int) bool {
 	if len(Group(group)) > 0 {
 		return true
 	}
@@ -101,9 +101,9 @@ func nameOf(pid int) string {
 	return fmt.Sprintf("%d (%s)", pid, show.Text(stat.name))
 }
 
-// Emptied returns the path of the output file that the shell truncated for this command, or "" if
+// TruncatedOutput returns the path of the output file that the shell truncated for this command, or "" if
 // there is none. It follows pipelines, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`.
-func Emptied() string {
+func TruncatedOutput() string {
 	const maxPipeline = 10 // commands; the exact value isn't critical
 
 	process := "self"

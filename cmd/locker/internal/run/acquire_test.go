@@ -21,7 +21,7 @@ import (
 func TestAcquirer_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		run := acquirer{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, ctx: t.Context(), opts: Options{value: "first"}, names: []string{"a"}, acquired: make([]acquisition, 1)}
+		run := acquirer{held: &held{Conn: new(connect.Settings).NewConn(server.NewClient())}, waitCtx: t.Context(), opts: Options{value: "first"}, names: []string{"a"}, acquired: make([]acquisition, 1)}
 		require.True(t, run.Try(0))
 		server.Freeze()
 		began := time.Now()
@@ -40,8 +40,8 @@ func TestAcquirer_Detached(t *testing.T) {
 		_, err := server.NewClient().Lock("job", "ops", nil).Detach(t.Context(), 90*time.Second)
 		require.NoError(t, err)
 		run := acquirer{
-			held: &held{Conn: new(connect.Settings).NewConn(server.NewClient()), lost: context.Background()},
-			ctx:  t.Context(), announcer: &announcer{disabled: true}, names: []string{"job"},
+			held:    &held{Conn: new(connect.Settings).NewConn(server.NewClient()), lockCtx: context.Background()},
+			waitCtx: t.Context(), announcer: &announcer{disabled: true}, names: []string{"job"},
 			opts: Options{value: "cron", try: true, busyStatus: exit.Denied, names: []string{"job"}},
 		}
 		err = run.Wait(0)
@@ -55,7 +55,7 @@ func TestAcquirer_Detached(t *testing.T) {
 
 		waiting, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		run.ctx = waiting
+		run.waitCtx = waiting
 		run.opts.try = false
 		require.ErrorContains(t, run.Wait(0), `held by "ops"; the job is overdue`)
 	})
@@ -64,7 +64,7 @@ func TestAcquirer_Detached(t *testing.T) {
 // A run that cannot get its lock must not retry just because -busy-status looks like an outage.
 func TestTransient(t *testing.T) {
 	for status := range 256 {
-		require.False(t, transient((&Options{busyStatus: status}).denied("held by the caller")), status)
+		require.False(t, transient((&Options{busyStatus: status}).busyError("held by the caller")), status)
 	}
 	require.True(t, transient(new(connect.Settings).Explain(locker.ErrNoAnswer)))
 	require.True(t, transient(locker.ErrLost))

@@ -87,7 +87,7 @@ func (h *held) detach(name string, ttl time.Duration, w io.Writer) error {
 		return writeToken(ctx, w, token)
 	})
 
-	h.hurry = errors.As(err, new(exit.BySignal)) // after a signal, don't wait out an outage
+	h.hurryCleanup = errors.As(err, new(exit.BySignal)) // after a signal, don't wait out an outage
 	released, _ := runCleanup(h, func() bool {
 		undone := false
 		if err != nil {

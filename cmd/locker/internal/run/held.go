@@ -21,15 +21,15 @@ type held struct {
 	*connect.Conn
 	reports []locker.Report      // in acquisition order
 	tokens  []int64              // in command-line order
-	lost    context.Context      // canceled when any of the locks is no longer held
+	lockCtx context.Context      // canceled when any of the locks is no longer held
 	cancels []context.CancelFunc // cancel the contexts that lost derives from, one per lock
 	job     job.Job              // read while holding the lock, if the run has a tick
 
 	// These fields control the cleanup; see runCleanup.
-	signals        <-chan os.Signal // signals that this program receives after the wait
-	hurry          bool             // a signal killed the command or asked this program to exit
-	cleanupExpired chan struct{}    // closed cleanupTimeout after runCleanup first sees hurry
-	failed         bool             // the run has failed with an error that will be printed
+	signals         <-chan os.Signal // signals that this program receives after the wait
+	hurryCleanup    bool             // a signal killed the command or asked this program to exit
+	cleanupExpired  chan struct{}    // closed cleanupTimeout after runCleanup first sees hurry
+	hasErrorMessage bool             // the run has failed with an error that will be printed
 }
 
 // environment returns the command's environment.
@@ -75,7 +75,7 @@ const cleanupTimeout = 3 * time.Second
 // a signal killed.
 func (h *held) hurryIfSignaled(err error) {
 	if exit.StatusOf(err) > exit.Signal {
-		h.hurry = true
+		h.hurryCleanup = true
 	}
 }
 
@@ -88,7 +88,7 @@ func runCleanup[T any](h *held, f func() T) (result T, returned bool) {
 
 	for {
 		// The timer starts only once, and closes a channel so that the later steps see it too.
-		if h.hurry && h.cleanupExpired == nil {
+		if h.hurryCleanup && h.cleanupExpired == nil {
 			expired := make(chan struct{})
 			time.AfterFunc(cleanupTimeout, func() { close(expired) })
 			h.cleanupExpired = expired
@@ -101,7 +101,7 @@ func runCleanup[T any](h *held, f func() T) (result T, returned bool) {
 			return result, false
 		case s := <-h.signals:
 			if exit.Urgent(s, false /* running */) {
-				h.hurry = true
+				h.hurryCleanup = true
 			}
 		}
 	}
@@ -121,7 +121,7 @@ func (h *held) releaseAll() (lost error) {
 
 	// A failed release gets only a warning, and none if the run has another error to print.
 	locksRemain := r.releaseErr != nil && len(h.reports) > 0
-	hasOtherError := r.lost != nil || h.failed
+	hasOtherError := r.lost != nil || h.hasErrorMessage
 	if locksRemain && !hasOtherError {
 		reason := strings.TrimPrefix(r.releaseErr.Error(), "locker: ")
 		fmt.Fprintln(os.Stderr,

@@ -10,11 +10,11 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// denied returns the error for a lock that is already held. text describes its holder.
-func (h *held) denied(ctx context.Context, o Options, name, text string) error {
-	lastSuccess := h.overdue(ctx, o)
+// busyError returns the error for a lock that is already held. text describes its holder.
+func (h *held) busyError(ctx context.Context, o Options, name, text string) error {
+	lastSuccess := h.lastSuccessIfOverdue(ctx, o)
 	if lastSuccess == "" {
-		return o.denied(text) // not an overdue job
+		return o.busyError(text) // not an overdue job
 	}
 
 	// This error has a message even with -busy-status, because the holder keeps all hosts from

@@ -79,7 +79,7 @@ func (h *held) recordFailure(o Options, err error) error {
 	// Every retry would repeat the command's work and leave the same processes behind, so skip the
 	// tick, as Schedule does after a panic. Never skip after a signal, which may be the cause, or
 	// for a numeric tick, because rerunning a failed pipeline must not pass without doing anything.
-	if errors.Is(err, errCutShort) && !h.hurry && !job.IsNumber(o.tick) {
+	if errors.Is(err, errCutShort) && !h.hurryCleanup && !job.IsNumber(o.tick) {
 		skip := failure.Skip(o.nextTick(h.job))
 		if recordErr := h.recordCompletion(skip); recordErr != nil {
 			return fmt.Errorf("%w; the tick may not have been recorded, so it may run again: %w",
@@ -158,9 +158,9 @@ func (o *Options) laterTickNote(last time.Time) string {
 	return note
 }
 
-// overdue describes the job's last success if no run finished in the previous interval, and returns
+// lastSuccessIfOverdue describes the job's last success if no run finished in the previous interval, and returns
 // "" otherwise.
-func (h *held) overdue(ctx context.Context, o Options) string {
+func (h *held) lastSuccessIfOverdue(ctx context.Context, o Options) string {
 	if !o.isInfrequent() {
 		return "" // frequent jobs are often late
 	}
@@ -201,7 +201,7 @@ func (h *held) recordCompletion(u keys.Update) error {
 		// Without the record the job would run again, so retry for as long as the lock is held.
 		for {
 			err := h.record(u)
-			if !errors.Is(err, locker.ErrNoAnswer) || h.lost.Err() != nil {
+			if !errors.Is(err, locker.ErrNoAnswer) || h.lockCtx.Err() != nil {
 				return err
 			}
 		}
@@ -226,7 +226,7 @@ func (h *held) record(u keys.Update) error {
 		}
 
 		txn := &pb.TxnRequest{Compare: stillHeld, Success: puts}
-		result := h.Etcd.CommitAlone(h.Etcd.Within(h.lost), txn)
+		result := h.Etcd.CommitAlone(h.Etcd.Within(h.lockCtx), txn)
 		if errors.Is(result.Err, rpctypes.ErrPermissionDenied) && numKeys > 1 {
 			continue
 		}
@@ -234,7 +234,7 @@ func (h *held) record(u keys.Update) error {
 		switch {
 		case result.Err == nil && !result.Value.Succeeded:
 			return exit.Failure{Status: exit.Lost, Text: "the lock was lost"}
-		case result.Err != nil && h.lost.Err() != nil:
+		case result.Err != nil && h.lockCtx.Err() != nil:
 			return locker.ErrNoAnswer // losing the lock canceled the request before etcd responded
 		default:
 			return result.Err

@@ -35,7 +35,7 @@ func TestRunOnce_NextTick(t *testing.T) {
 			c := new(connect.Settings).NewConn(lockertest.NewServer(t).NewClient())
 			r := c.Locks.Lock("job", o.value, nil)
 			require.NoError(t, r.Err)
-			h := &held{Conn: c, reports: []locker.Report{r}, lost: context.Background()}
+			h := &held{Conn: c, reports: []locker.Report{r}, lockCtx: context.Background()}
 			var err error
 			h.job, err = h.readJob(t.Context(), *o)
 			require.NoError(t, err)
@@ -57,7 +57,7 @@ func TestRunOnce_KilledBySignal(t *testing.T) {
 			c := new(connect.Settings).NewConn(server.NewClient())
 			r := c.Locks.Lock("job", "cron", nil)
 			require.NoError(t, r.Err)
-			h := held{Conn: c, reports: []locker.Report{r}, lost: context.Background(), job: job.Job{Name: "job"}, failed: true}
+			h := held{Conn: c, reports: []locker.Report{r}, lockCtx: context.Background(), job: job.Job{Name: "job"}, hasErrorMessage: true}
 			if frozen {
 				server.Freeze()
 				defer server.Thaw()
@@ -91,7 +91,7 @@ func TestRunOnce_CutShort(t *testing.T) {
 			require.NoError(t, r.Err)
 			defer r.Unlock()
 			o := Options{names: []string{"job"}, tick: tick, every: cli.Duration(day)}
-			h := &held{Conn: c, reports: []locker.Report{r}, lost: context.Background()}
+			h := &held{Conn: c, reports: []locker.Report{r}, lockCtx: context.Background()}
 			h.job, err = h.readJob(t.Context(), o)
 			require.NoError(t, err)
 			return h.runOnce(o, run)

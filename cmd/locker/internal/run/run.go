@@ -68,7 +68,7 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 	started := false
 	defer func() {
 		if !started {
-			reportEmptied()
+			warnIfOutputTruncated()
 		}
 	}()
 
@@ -84,19 +84,19 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 		return held.runCommand(o, signals)
 	})
 
-	held.failed = exit.HasMessage(err)
+	held.hasErrorMessage = exit.HasMessage(err)
 	held.hurryIfSignaled(err)
 	lost := held.releaseAll()
-	if lost != nil && !held.failed {
+	if lost != nil && !held.hasErrorMessage {
 		return lost // replaces the command's exit status, but not an earlier error message
 	}
 	return err
 }
 
-// reportEmptied warns that the output file of a command that didn't run is now empty. In `locker
+// warnIfOutputTruncated warns that the output file of a command that didn't run is now empty. In `locker
 // run NAME -- pg_dump >db.sql`, the shell truncates the file before this program starts.
-func reportEmptied() {
-	if file := proc.Emptied(); file != "" {
+func warnIfOutputTruncated() {
+	if file := proc.TruncatedOutput(); file != "" {
 		show.Notice("the command did not run, but the shell's redirection already truncated %s; "+
 			"to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'", file)
 	}
@@ -145,8 +145,8 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 			h.forwardSignal(g, s)
 		case <-graceOver:
 			return terminated
-		case <-h.lost.Done():
-			return fmt.Errorf("%s was killed%s: %w", o.argv[0], o.sshWarning(), context.Cause(h.lost))
+		case <-h.lockCtx.Done():
+			return fmt.Errorf("%s was killed%s: %w", o.argv[0], o.sshWarning(), context.Cause(h.lockCtx))
 		}
 	}
 }
@@ -163,7 +163,7 @@ func (h *held) forwardSignal(g *guard.Process, s os.Signal) {
 
 	g.Pass(s.(syscall.Signal))
 	if exit.Urgent(s, true /* running */) {
-		h.hurry = true
+		h.hurryCleanup = true
 	}
 }
 
@@ -193,7 +193,7 @@ func (h *held) reportSignal(command string, err error) error {
 	if !errors.As(err, &bySignal) {
 		return err
 	}
-	if h.hurry {
+	if h.hurryCleanup {
 		return err // this program forwarded a request to exit
 	}
 

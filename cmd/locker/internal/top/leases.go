@@ -27,7 +27,7 @@ const (
 // safe for concurrent use.
 type leaseTable struct {
 	mu        sync.Mutex
-	wanted    rotation // the leases on the screen
+	onScreen  rotation // the leases on the screen
 	all       rotation
 	lifetimes map[int64]state.Lifetime // replaced, never modified
 	responded time.Time                // when a round last succeeded
@@ -53,13 +53,13 @@ func (r *rotation) next(n int, skip []int64) (ids []int64) {
 	return ids
 }
 
-// want sets the leases to poll in every round, and all leases, which take turns. Both lists must be
+// setIDs sets the leases to poll in every round, and all leases, which take turns. Both lists must be
 // sorted.
-func (t *leaseTable) want(ids, all []int64) {
+func (t *leaseTable) setIDs(ids, all []int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	t.wanted.ids = ids
+	t.onScreen.ids = ids
 	t.all.ids = all
 }
 
@@ -68,9 +68,9 @@ func (t *leaseTable) nextBatch() []int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	onScreen := t.wanted.next(maxLeases, nil)
+	onScreen := t.onScreen.next(maxLeases, nil)
 	room := min(maxOffScreen, maxLeases-len(onScreen))
-	offScreen := t.all.next(room, t.wanted.ids)
+	offScreen := t.all.next(room, t.onScreen.ids)
 	return append(onScreen, offScreen...)
 }
 
@@ -86,8 +86,8 @@ func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err err
 
 	// Wanted leases keep their lifetimes until their next turn. The view may still be reading the
 	// old map, so build a new one.
-	updated := make(map[int64]state.Lifetime, len(t.wanted.ids))
-	for _, id := range t.wanted.ids {
+	updated := make(map[int64]state.Lifetime, len(t.onScreen.ids))
+	for _, id := range t.onScreen.ids {
 		if lifetime, ok := t.lifetimes[id]; ok {
 			updated[id] = lifetime
 		}
@@ -113,7 +113,7 @@ func (t *leaseTable) load() (lifetimes map[int64]state.Lifetime, responded time.
 
 // pollLeases reads the wanted leases until ctx is done. Each round ends with a linearizable read,
 // so it doubles as a health check. requests bounds the reads.
-func (m *monitor) pollLeases(ctx, requests context.Context) {
+func (m *monitor) pollLeases(ctx, requestCtx context.Context) {
 	var tracker state.Tracker
 	ticks := time.NewTicker(leaseInterval)
 	defer ticks.Stop()
@@ -127,7 +127,7 @@ func (m *monitor) pollLeases(ctx, requests context.Context) {
 		}
 
 		batch := m.leases.nextBatch()
-		read, err := tracker.Read(requests, m.conn.Etcd, m.probeKey(), batch)
+		read, err := tracker.Read(requestCtx, m.conn.Etcd, m.probeKey(), batch)
 		m.leases.store(batch, read, err, time.Now())
 		syncutil.Notify(m.updated)
 	}

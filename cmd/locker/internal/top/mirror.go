@@ -21,21 +21,21 @@ type mirror struct {
 	timeline timeline
 	progress progress
 
-	floor   int64                 // the last scan reflects every change up to this revision
-	journal map[string]etcd.Event // each key's last event during a read; nil between reads
+	scanRevision int64                 // the last scan reflects every change up to this revision
+	journal      map[string]etcd.Event // each key's last event during a read; nil between reads
 
 	recheckBlockers bool // an event may have changed the set of blockers
 }
 
 // progress describes how current a mirror is.
 type progress struct {
-	changes int // grows whenever the keys change
-	gaps    int // how often the watch has reported that it may have missed events
-	covered int // the value of gaps when the last successful scan began; 0 before the first scan
+	changes     int // grows whenever the keys change
+	gaps        int // how often the watch has reported that it may have missed events
+	coveredGaps int // the value of gaps when the last successful scan began; 0 before the first scan
 }
 
-func (p progress) loaded() bool    { return p.covered > 0 }
-func (p progress) needsScan() bool { return p.covered < p.gaps }
+func (p progress) loaded() bool    { return p.coveredGaps > 0 }
+func (p progress) needsScan() bool { return p.coveredGaps < p.gaps }
 
 func newMirror(s state.Selection) *mirror {
 	return &mirror{
@@ -78,7 +78,7 @@ func (m *mirror) apply(event etcd.Event, now time.Time) {
 	if m.journal != nil {
 		m.journal[key] = event // the read in progress may miss this change
 	}
-	if event.KV.ModRevision <= m.floor {
+	if event.KV.ModRevision <= m.scanRevision {
 		return // a late put would resurrect a key that the scan found deleted
 	}
 
@@ -117,14 +117,14 @@ func (m *mirror) abortRead() {
 
 // finishScan replaces all keys with the result of a scan that began at the revision floor. gaps is
 // the result of beginRead.
-func (m *mirror) finishScan(scanned state.Keyspace, floor int64, gaps int, now time.Time) {
+func (m *mirror) finishScan(scanned state.Keyspace, scanRevision int64, gaps int, now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	// A scan is not a snapshot, so replay the later events. Apply skips an event if the scan found
 	// a newer version of its key.
 	for _, event := range m.journal {
-		if event.KV.ModRevision > floor {
+		if event.KV.ModRevision > scanRevision {
 			scanned.Apply(event)
 		}
 	}
@@ -132,15 +132,15 @@ func (m *mirror) finishScan(scanned state.Keyspace, floor int64, gaps int, now t
 
 	m.timeline.replace(m.keys.KVs, scanned.KVs, now)
 	m.keys = scanned
-	m.floor = floor
+	m.scanRevision = scanRevision
 	m.recheckBlockers = true
-	m.progress.covered = gaps
+	m.progress.coveredGaps = gaps
 	m.progress.changes++
 }
 
-// blockers returns the keys to read in order to learn what waiters are blocked by, and forgets the
+// possibleBlockers returns the keys to read in order to learn what waiters are blocked by, and forgets the
 // keys that no longer block anyone. It returns nil if nothing has happened since the last call.
-func (m *mirror) blockers() []string {
+func (m *mirror) possibleBlockers() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 

@@ -52,7 +52,7 @@ func TestMirror_EventsAroundScan(t *testing.T) {
 	m.apply(put("reported late", "", 199, 1), epoch)
 	require.Equal(t, []string{"acquired", "acquired again"}, keysOf(m))
 	require.False(t, m.status().needsScan())
-	require.True(t, m.snapshot().history["acquired"].holding.exact)
+	require.True(t, m.snapshot().history["acquired"].holdingSince.exact)
 }
 
 func TestMirror_WatchReopensDuringScan(t *testing.T) {
@@ -96,11 +96,11 @@ func TestMirror_DropsForeignValues(t *testing.T) {
 func TestMirror_BlockerChangesDuringRead(t *testing.T) {
 	for _, e := range []etcd.Event{del("a", 101), put("a", "newer", 101, 0)} {
 		m := mirrorOf(kv("a/.waiting/1", "", 2, 1))
-		require.Equal(t, []string{"a"}, m.blockers())
-		require.Empty(t, m.blockers(), "nothing has changed")
+		require.Equal(t, []string{"a"}, m.possibleBlockers())
+		require.Empty(t, m.possibleBlockers(), "nothing has changed")
 		m.beginRead()
 		m.apply(e, epoch)
 		m.finishBlockerRead([]*mvccpb.KeyValue{kv("a", "older", 1, 0)})
-		require.Equal(t, []string{"a"}, m.blockers())
+		require.Equal(t, []string{"a"}, m.possibleBlockers())
 	}
 }

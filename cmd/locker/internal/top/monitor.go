@@ -59,14 +59,14 @@ func startMonitor(conn *connect.Conn, selection state.Selection) *monitor {
 
 	// Requests have their own context, so that those in flight can finish when the loops stop.
 	ctx, stopLoops := context.WithCancel(context.Background())
-	requests, abortRequests := context.WithCancel(context.Background())
+	requestCtx, abortRequests := context.WithCancel(context.Background())
 
 	stopAwaiting := conn.Etcd.Await() // makes the client check that the watch keeps up
 	watch := conn.Etcd.Watch(selection.Prefix, etcd.WatchOptions{Prefix: true}, m.handle)
 
 	var loops sync.WaitGroup
-	loops.Go(func() { m.readKeys(ctx, requests) })
-	loops.Go(func() { m.pollLeases(ctx, requests) })
+	loops.Go(func() { m.readKeys(ctx, requestCtx) })
+	loops.Go(func() { m.pollLeases(ctx, requestCtx) })
 
 	m.stop = func() {
 		stopLoops()
@@ -120,7 +120,7 @@ func (m *monitor) frame(v *view, width, height int) string {
 	frame := v.frame(width, height, now)
 
 	// Drawing the frame has determined which rows are visible.
-	m.leases.want(v.visibleLeases(), v.allLeases)
+	m.leases.setIDs(v.visibleLeases(), v.allLeases)
 	if !wasLoaded && m.shown.loaded() {
 		syncutil.Notify(m.firstRows)
 	}
@@ -137,7 +137,7 @@ func (m *monitor) updateRows(v *view, now time.Time) {
 
 	// Folding many keys is expensive, so events have to wait. A new scan doesn't, because the
 	// screen is marked stale until it is shown.
-	rescanned := latest.covered != m.shown.covered
+	rescanned := latest.coveredGaps != m.shown.coveredGaps
 	if !rescanned && now.Before(m.nextFold) {
 		return
 	}
@@ -148,8 +148,8 @@ func (m *monitor) updateRows(v *view, now time.Time) {
 	m.caughtUp = now
 
 	finished := time.Now()
-	rest := restAfter(time.Since(now), int64(len(snap.KVs)))
-	m.nextFold = finished.Add(rest)
+	cooldown := cooldownAfter(time.Since(now), int64(len(snap.KVs)))
+	m.nextFold = finished.Add(cooldown)
 }
 
 // checkHealth updates v with the lease lifetimes, and with whether its rows may be out of date.
@@ -167,21 +167,21 @@ func (m *monitor) checkHealth(v *view, now time.Time) {
 
 	switch {
 	case err != nil:
-		v.stale = describe(err)
+		v.staleReason = describe(err)
 	case m.conn.Etcd.Stats().StreamsMoved != m.movesAtOpen.Load():
-		v.stale = "the watch is disconnected" // it has left its stream, and has not reopened yet
-	case m.mirror.status().gaps > m.shown.covered:
-		v.stale = "reloading the keys"
+		v.staleReason = "the watch is disconnected" // it has left its stream, and has not reopened yet
+	case m.mirror.status().gaps > m.shown.coveredGaps:
+		v.staleReason = "reloading the keys"
 	case now.Sub(m.caughtUp) > maxDelay:
-		v.stale = "catching up on changes"
+		v.staleReason = "catching up on changes"
 	default:
-		v.stale = ""
+		v.staleReason = ""
 	}
 
 	// The status line counts "STALE for" from this time, so even a view that has never been current
 	// needs one.
-	if v.stale == "" || v.confirmed.IsZero() {
-		v.confirmed = responded
+	if v.staleReason == "" || v.lastCurrent.IsZero() {
+		v.lastCurrent = responded
 	}
 }
 

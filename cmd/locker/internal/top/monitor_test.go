@@ -108,8 +108,8 @@ func TestMonitor_GapDuringScan(t *testing.T) {
 }
 
 func TestRestAfter(t *testing.T) {
-	require.Equal(t, 200*time.Second, restAfter(10*time.Second, 1_000_000), "a slow scan of a huge keyspace")
-	require.Less(t, restAfter(5*time.Second, 200), time.Second, "a small scan that waited out an outage")
+	require.Equal(t, 200*time.Second, cooldownAfter(10*time.Second, 1_000_000), "a slow scan of a huge keyspace")
+	require.Less(t, cooldownAfter(5*time.Second, 200), time.Second, "a small scan that waited out an outage")
 }
 
 func TestMonitor_Blocker(t *testing.T) {
@@ -161,7 +161,7 @@ func TestLeaseTable_TakesTurns(t *testing.T) {
 	for id := range int64(2*maxLeases + 1) {
 		ids = append(ids, id+1)
 	}
-	table.want(ids, ids)
+	table.setIDs(ids, ids)
 	for range 3 {
 		batch, read := table.nextBatch(), lifetimes{}
 		require.Len(t, batch, maxLeases)

@@ -16,23 +16,23 @@ const (
 	// scans, so that a flapping watch or a failing read cannot flood etcd.
 	readInterval = time.Second
 
-	// restFactor limits work that grows with the keyspace to about 5% of the time.
-	restFactor = 20
+	// cooldownFactor limits work that grows with the keyspace to about 5% of the time.
+	cooldownFactor = 20
 
-	// maxRestPerKey is restFactor times what a slow member needs to scan one key.
-	maxRestPerKey = 500 * time.Microsecond
+	// maxCooldownPerKey is restFactor times what a slow member needs to scan one key.
+	maxCooldownPerKey = 500 * time.Microsecond
 )
 
-// restAfter returns how long to pause after processing n keys. The elapsed time alone is no measure
+// cooldownAfter returns how long to pause after processing n keys. The elapsed time alone is no measure
 // of the work, because it includes any outage of etcd and any pause of this process.
-func restAfter(elapsed time.Duration, n int64) time.Duration {
-	return min(restFactor*elapsed, time.Duration(n)*maxRestPerKey)
+func cooldownAfter(elapsed time.Duration, n int64) time.Duration {
+	return min(cooldownFactor*elapsed, time.Duration(n)*maxCooldownPerKey)
 }
 
 // readKeys runs until ctx is done, and reads what the watch cannot supply: all keys after a gap,
 // and keys without a lease that block waiters. It retries failed reads, except for the first scan.
 // requests bounds the reads.
-func (m *monitor) readKeys(ctx, requests context.Context) {
+func (m *monitor) readKeys(ctx, requestCtx context.Context) {
 	// Wait for the watch to open. Changes between an earlier scan and that moment would be missed.
 	select {
 	case <-m.watchGap:
@@ -44,17 +44,17 @@ func (m *monitor) readKeys(ctx, requests context.Context) {
 		var err error
 		scanDue := m.mirror.status().needsScan() && !time.Now().Before(nextScan)
 		if scanDue {
-			var rest time.Duration
-			rest, err = m.scan(requests)
-			nextScan = time.Now().Add(max(rest, readInterval))
+			var cooldown time.Duration
+			cooldown, err = m.scan(requestCtx)
+			nextScan = time.Now().Add(max(cooldown, readInterval))
 		} else {
-			names := m.mirror.blockers()
+			names := m.mirror.possibleBlockers()
 			if len(names) == 0 {
 				m.clearBlockerErr()
 				m.pause(ctx)
 				continue
 			}
-			err = m.readBlockers(requests, names)
+			err = m.readBlockers(requestCtx, names)
 		}
 
 		switch {
@@ -91,7 +91,7 @@ func (m *monitor) pause(ctx context.Context) {
 
 // scan reads all selected keys into the mirror. Even if it fails, it returns how long to rest
 // before the next scan.
-func (m *monitor) scan(ctx context.Context) (rest time.Duration, err error) {
+func (m *monitor) scan(ctx context.Context) (cooldown time.Duration, err error) {
 	// This request waits out an outage. The scan that follows covers the gaps reported meanwhile.
 	limit := m.conn.Etcd.Within(ctx)
 	if err := m.conn.Etcd.Readable(limit, m.probeKey(), false /* prefix */); err != nil {
@@ -112,7 +112,7 @@ func (m *monitor) scan(ctx context.Context) (rest time.Duration, err error) {
 	} else {
 		m.mirror.finishScan(scanned, revision, gaps, time.Now())
 	}
-	return restAfter(time.Since(began), numKeys), err
+	return cooldownAfter(time.Since(began), numKeys), err
 }
 
 // count returns the number of keys that a scan has to list, and etcd's current revision.

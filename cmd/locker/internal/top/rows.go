@@ -145,7 +145,7 @@ func (r *row) addWaiters(s snapshot, h state.Holder) {
 			value:    waiter.Value,
 			mode:     waiter.Mode,
 			revision: revision,
-			since:    s.history[key].waiting,
+			since:    s.history[key].waitingSince,
 		})
 	}
 }
@@ -163,7 +163,7 @@ func (r *row) addHolder(s snapshot, h state.Holder, isReplica bool) {
 		slot:     h.Slot,
 		lease:    h.Lease,
 		revision: h.Token,
-		since:    s.history[h.Name].holding,
+		since:    s.history[h.Name].holdingSince,
 	}
 	if !isReplica {
 		r.holders = append(r.holders, holder)

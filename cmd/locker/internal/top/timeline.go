@@ -27,7 +27,7 @@ func (m moment) age(now time.Time) string {
 // A history records when a key's client began to wait and when it acquired the lock. The two differ
 // for a writer, which acquires the door of a read-write lock and then waits for the readers.
 type history struct {
-	waiting, holding moment
+	waitingSince, holdingSince moment
 }
 
 // A timeline holds the history of each key in the mirror.
@@ -41,24 +41,24 @@ type timeline struct {
 
 // A deletedEntry is a queue entry that has been deleted.
 type deletedEntry struct {
-	key      string
-	revision int64  // of the deletion
-	waiting  moment // when its client began to wait
+	key          string
+	revision     int64  // of the deletion
+	waitingSince moment // when its client began to wait
 }
 
 // put records a new version of a key.
 func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 	key := string(kv.Key)
-	h := history{waiting: now, holding: now}
+	h := history{waitingSince: now, holdingSince: now}
 
 	// A client that acquires the door may have to keep waiting, so its wait still counts from when
 	// it joined the queue. The deletion of its entry can be reported before or after this put.
 	if keys.IsRW(key) {
 		entry := keys.Entry(key, kv.Lease)
 		if queued, ok := t.histories[entry]; ok {
-			h.waiting = queued.waiting
+			h.waitingSince = queued.waitingSince
 		} else if t.lastDequeued.key == entry && t.lastDequeued.revision == kv.ModRevision {
-			h.waiting = t.lastDequeued.waiting
+			h.waitingSince = t.lastDequeued.waitingSince
 		}
 	}
 
@@ -70,14 +70,14 @@ func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 func (t *timeline) delete(old *mvccpb.KeyValue, revision int64, kvs map[string]*mvccpb.KeyValue, now moment) {
 	key := string(old.Key)
 	if _, queued := keys.LockOf(key); queued {
-		t.lastDequeued = deletedEntry{key: key, revision: revision, waiting: t.histories[key].waiting}
+		t.lastDequeued = deletedEntry{key: key, revision: revision, waitingSince: t.histories[key].waitingSince}
 	} else if name, isRW := keys.RWLockOf(key); isRW {
 		// The writer at the door holds the lock from when the last of the earlier readers leaves,
 		// so each one that leaves moves that time forward.
 		doorKey := keys.Door(name)
 		if door := kvs[doorKey]; door != nil && old.ModRevision < door.ModRevision {
 			writer := t.histories[doorKey]
-			writer.holding = now
+			writer.holdingSince = now
 			t.histories[doorKey] = writer
 		}
 	}

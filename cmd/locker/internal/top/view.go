@@ -22,9 +22,9 @@ const (
 
 // A view draws rows and scrolls through them. It is not safe for concurrent use.
 type view struct {
-	lifetimes lifetimes
-	stale     string    // why the rows may be out of date; "" if they are current
-	confirmed time.Time // when the rows were last known to be current
+	lifetimes   lifetimes
+	staleReason string    // why the rows may be out of date; "" if they are current
+	lastCurrent time.Time // when the rows were last known to be current
 
 	loaded    bool
 	folded    []*row // in the order of fold
@@ -50,19 +50,19 @@ func (v *view) setRows(rows []*row) {
 	// A detached lock needs no keepalives, so its holder can't be unresponsive.
 	v.allLeases = slices.DeleteFunc(leasesOf(rows), keys.IsDetached)
 
-	var held, waiting, stuck int
+	var held, waiting, numBlocked int
 	for _, r := range rows {
 		waiting += len(r.waiters)
 		if r.kind == blocked {
-			stuck++
+			numBlocked++
 		} else {
 			held += len(r.holders)
 		}
 	}
 
 	v.totals = fmt.Sprintf("%d held, %d waiting", held, waiting)
-	if stuck > 0 {
-		v.totals += fmt.Sprintf(", %d blocked", stuck)
+	if numBlocked > 0 {
+		v.totals += fmt.Sprintf(", %d blocked", numBlocked)
 	}
 }
 
@@ -216,15 +216,15 @@ func (v *view) status(width int, now time.Time) string {
 	case !v.loaded:
 		status.add("loading")
 
-	case v.stale != "":
+	case v.staleReason != "":
 		// The warning replaces the clock, so that it shows on the narrowest screen.
-		age := max(0, now.Sub(v.confirmed))
+		age := max(0, now.Sub(v.lastCurrent))
 		status.text = "STALE for " + show.Duration(age)
 		if len(status.text) > width {
 			status.text = "STALE"
 		}
 		status.add(v.totals)
-		status.addTruncated(v.stale)
+		status.addTruncated(v.staleReason)
 
 	default:
 		status.add(v.totals)

@@ -226,7 +226,7 @@ func TestView_FullLineKeepsItsLastCharacter(t *testing.T) {
 
 func TestView_StaleFitsAnyWidth(t *testing.T) {
 	v := viewOf(mirrorOf())
-	v.stale, v.confirmed = "etcd is not responding: "+strings.Repeat("x", 100), epoch
+	v.staleReason, v.lastCurrent = "etcd is not responding: "+strings.Repeat("x", 100), epoch
 	for width := len("STALE"); width < 200; width++ {
 		require.Regexp(t, `^STALE( for 12s|$)`, screen(t, v, width, 24, 12*time.Second)[0])
 	}
