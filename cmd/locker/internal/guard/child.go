@@ -47,7 +47,8 @@ func startChild(argv []string) (*child, error) {
 	proc.SetParentDeathSignal(sysAttr, unix.SIGKILL) // the command must not outlive its guard
 	c := &child{runGroup: runGroup, running: true, termios: terminal.SettingsIfForeground(runGroup)}
 
-	// If `locker run` is a systemd service, Gate has to replace its PID with the command's.
+	// If `locker run` is a systemd service, systemd has put its PID in the environment. Start the
+	// command through Gate, a shim that replaces that PID with the command's.
 	isService := slices.ContainsFunc(pidVariables, func(name string) bool { return os.Getenv(name) == runPID })
 	if isService {
 		program, err := proc.Self()
@@ -83,7 +84,7 @@ func (c *child) reap() (allGone bool) {
 		case err != nil: // there are no children
 			return len(proc.Group(c.group)) == 0
 		case pid == 0: // there are children, but none has a new status
-			c.resume()
+			c.resume() // in case job control has stopped the command
 			return false
 		case pid == c.group: // any other child is an adopted orphan, whose status doesn't matter
 			c.recordStatus(status)
@@ -141,7 +142,7 @@ func (c *child) leaveTerminal() {
 	// chance to do so.
 	killed := errors.As(c.result, new(exit.BySignal))
 	if !killed {
-		c.termios = nil
+		c.termios = nil // makes TakeBack leave the settings as they are
 	}
 	terminal.TakeBack(c.group, c.runGroup, c.termios)
 }
@@ -172,8 +173,8 @@ func (c *child) resume() {
 	case unix.SIGTTIN, unix.SIGTTOU:
 		// The command needs the terminal, which it may only take over from `locker run`.
 		c.termios = terminal.SettingsIfForeground(c.runGroup)
-		if c.termios == nil {
-			return // retry on the next call, when `locker run` may be in the foreground
+		if c.termios == nil { // `locker run` is not in the foreground
+			return // retry on the next call, when that may have changed
 		}
 		terminal.SetForeground(c.group)
 
@@ -181,6 +182,6 @@ func (c *child) resume() {
 		return // the command isn't stopped, or someone sent it SIGSTOP
 	}
 
-	c.stopSignal = 0
+	c.stopSignal = 0 // no longer stopped
 	unix.Kill(-c.group, unix.SIGCONT)
 }

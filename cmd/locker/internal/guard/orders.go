@@ -72,7 +72,7 @@ func (i *inbox) awaitDeadline() (deadline time.Duration, ok bool) {
 		if err != nil {
 			return 0, false // `locker run` has exited
 		}
-		if o.deadline == 0 || exit.Urgent(o.signal, false /* running */) {
+		if o.deadline == 0 || exit.Urgent(o.signal, false /* command is running */) {
 			return 0, false // the order is to kill the command, or asks it to exit
 		}
 		deadline = o.deadline
@@ -80,8 +80,8 @@ func (i *inbox) awaitDeadline() (deadline time.Duration, ok bool) {
 	return deadline, true
 }
 
-// ready blocks until an order arrives, a child changes state, or wait elapses. It reports whether
-// the socket is readable, with either an order or EOF.
+// ready blocks until an order arrives, a child changes state, or the given time elapses. It reports
+// whether the socket is readable, with either an order or EOF.
 func (i *inbox) ready(wait time.Duration) bool {
 	if i.lines.Buffered() > 0 {
 		return true // poll doesn't see what has already been read from the socket

@@ -39,7 +39,7 @@ func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
 	// belong to the command, so killAll must spare them.
 	_, err := unix.Wait4(-1, nil, unix.WNOHANG, nil)
 	if err == nil {
-		g.spared = proc.Family(0 /* group */, nil)
+		g.spared = proc.Family(0 /* no command group yet */, nil)
 	}
 	if err := proc.AdoptOrphans(); err != nil {
 		return nil, fmt.Errorf("start guard process: %w", err)
@@ -178,7 +178,7 @@ func (g *Process) Stop() {
 
 // killAll kills the command's processes in place of a guard that was itself killed.
 func (g *Process) killAll() {
-	group, _, _ := g.responses()
+	group, _, _ := g.responses() // the command's process group, or 0 if it is unknown
 	defer terminal.TakeBack(group, unix.Getpgrp(), g.termios)
 
 	// Repeat until none is left, because a process can fork between the listing and the signal.

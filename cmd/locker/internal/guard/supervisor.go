@@ -14,7 +14,7 @@ import (
 
 const (
 	// finishTimeout is how long the processes that still work for the command may run after it
-	// exits, such as a compressor that is draining its input. See [proc.AtWork].
+	// exits, such as a compressor that is draining its input. See [proc.HasBackgroundJobs].
 	finishTimeout = time.Minute
 
 	// lingerTimeout is how long the processes that the command left behind get to exit by
@@ -46,9 +46,9 @@ type supervisor struct {
 
 	// The shutdown stages of the processes that the command leaves behind:
 	exitedAt           time.Duration // when the command exited; 0 while it runs
-	lingerStart        time.Duration // when they stopped working for it or the wait was cut short, or 0
+	lingerStart        time.Duration // when the wait for background jobs ended, or 0
 	leftBehindSignaled bool          // they were sent SIGTERM and listed in a message
-	jobsCutShort       bool          // some of them were still working for the command at that point
+	jobsCutShort       bool          // some of them were still working for the command then
 }
 
 // run returns once the command and all its descendants have exited, or only the command if
@@ -100,7 +100,7 @@ func (s *supervisor) run() error {
 func (s *supervisor) readOrders(now time.Duration) {
 	for s.orders.ready(0) {
 		o, err := s.orders.next()
-		if err != nil {
+		if err != nil { // EOF, so `locker run` has exited
 			s.killNow = true
 			s.runDied = true
 			s.orders.fd = -1 // stop polling the socket, which stays readable at EOF
@@ -128,7 +128,7 @@ func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	}
 
 	if s.child.running {
-		s.exitRequested = true // takes effect when the command exits
+		s.exitRequested = true // skips the wait for background jobs once the command exits
 		return
 	}
 
@@ -156,7 +156,7 @@ func (s *supervisor) windDown(now time.Duration) {
 	lingerOver := s.lingerStart != 0 && now >= s.lingerStart+lingerTimeout
 	if lingerOver && !s.leftBehindSignaled {
 		s.leftBehindSignaled = true
-		s.jobsCutShort = proc.HasBackgroundJobs(s.child.group)
+		s.jobsCutShort = proc.HasBackgroundJobs(s.child.group) // reported to `locker run`
 		s.child.terminateLeftBehind(s.advice())
 	}
 }
@@ -166,7 +166,9 @@ func (s *supervisor) windDown(now time.Duration) {
 func (s *supervisor) advice() string {
 	switch {
 	case s.leaveRunning:
-		return "" // the locks may be lost, so nothing would have kept them running
+		// With -leave-running, processes are terminated only if the locks may be lost, which no
+		// flag can prevent.
+		return ""
 	case s.lingerStart >= s.exitedAt+finishTimeout: // the guard has given up waiting for them
 		return "; end the script with `wait` to let them finish, or use -leave-running to keep them"
 	default:
@@ -195,7 +197,7 @@ func (s *supervisor) mustKill(now time.Duration) bool {
 // result returns the outcome once all processes have exited.
 func (s *supervisor) result() error {
 	switch {
-	case s.deadlineMissed && !s.termOrdered: // when terminating, `locker run` reports the reason itself
+	case s.deadlineMissed && !s.termOrdered: // if it ordered SIGTERM, `locker run` reports why
 		return exit.Failure{
 			Status: exit.Lost,
 			Text: "the command was killed because `locker run` did not confirm in time " +

@@ -22,8 +22,8 @@ func SetParentDeathSignal(*syscall.SysProcAttr, syscall.Signal) {}
 // AdoptOrphans does nothing on these systems.
 func AdoptOrphans() error { return nil }
 
-// AtWork reports whether any process still works for a command that has exited, meaning that it is
-// in the command's process group.
+// HasBackgroundJobs reports whether any process still works for a command that has exited, meaning
+// that it is in the command's process group.
 func HasBackgroundJobs(group int) bool { return len(Group(group)) > 0 }
 
 // Family returns the command's process group, as [Group] does, because these systems offer no way
@@ -37,8 +37,8 @@ func nameOf(pid int) string { return fmt.Sprintf("process group %d", -pid) }
 // systems.
 func AncestorsEnv(string) []string { return nil }
 
-// Emptied returns "the file" if standard output is an empty file, which the shell's redirection has
-// presumably truncated. It returns "" for a pipe or a file opened for appending.
+// TruncatedOutput returns "the file" if standard output is an empty file, which the shell's
+// redirection has presumably truncated. It returns "" for a pipe or a file opened for appending.
 func TruncatedOutput() string {
 	info, err := os.Stdout.Stat()
 	flags, _ := unix.FcntlInt(1, unix.F_GETFL, 0)

@@ -41,12 +41,14 @@ func AdoptOrphans() error { return unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0,
 // process group, as [Group] does.
 func Family(group int, spared []int) (pids []int) {
 	self, ownPIDs, _ := pidsOf("self")
-	if self == 0 {
+	if self == 0 { // there is no /proc
 		return Group(group)
 	}
 
 	// /proc may belong to an outer PID namespace, whose PIDs this process can't signal. The tree
-	// uses the PIDs of /proc, and localPID translates them to this process's namespace.
+	// uses the PIDs of /proc, and localPID translates them to this process's namespace. pidsOf
+	// lists one PID per namespace, from that of /proc inward, so depth is the index of this
+	// process's namespace.
 	depth := len(ownPIDs) - 1
 	children := map[int][]int{}
 	localPID := map[int]int{}
@@ -75,8 +77,8 @@ func Family(group int, spared []int) (pids []int) {
 	return pids
 }
 
-// HasBackgroundJobs reports whether any process still works for a command that has exited, meaning that it is
-// in the command's Unix session. Daemons don't count, because they start a new session.
+// HasBackgroundJobs reports whether any process still works for a command that has exited, meaning
+// that it is in the command's Unix session. Daemons don't count, because they start a new session.
 func HasBackgroundJobs(group int) bool {
 	if len(Group(group)) > 0 {
 		return true
@@ -101,8 +103,8 @@ func nameOf(pid int) string {
 	return fmt.Sprintf("%d (%s)", pid, show.Text(stat.name))
 }
 
-// TruncatedOutput returns the path of the output file that the shell truncated for this command, or "" if
-// there is none. It follows pipelines, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`.
+// TruncatedOutput returns the path of the output file that the shell truncated for this command, or
+// "" if there is none. It follows pipelines, as in `locker run NAME -- pg_dump | gzip >db.sql.gz`.
 func TruncatedOutput() string {
 	const maxPipeline = 10 // commands; the exact value isn't critical
 

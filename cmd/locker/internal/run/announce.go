@@ -50,8 +50,8 @@ func (a *announcer) say(text string) {
 	}()
 }
 
-// acquired reports the end of a wait that follow has announced, so that the last line in this
-// host's log doesn't name another host as the holder.
+// acquired reports the end of a wait that [announcer.follow] has announced, so that the last line
+// in this host's log doesn't name another host as the holder.
 func (a *announcer) acquired() {
 	if a.waitingFor != "" {
 		a.say("acquired " + a.waitingFor + " after " + a.waited())
@@ -115,7 +115,7 @@ func (a *announcer) follow(ctx context.Context, c *connect.Conn, name, queue str
 }
 
 // poll reads the queue until ctx is done. It prints the status whenever it changes, and at least
-// once per repeatInterval. what names the lock or semaphore.
+// once per repeatInterval. The messages refer to the lock or semaphore by the parameter what.
 func (a *announcer) poll(ctx context.Context, what string, r *queueReader) {
 	ticker := time.NewTicker(announceInterval)
 	defer ticker.Stop()
@@ -148,7 +148,7 @@ func (a *announcer) poll(ctx context.Context, what string, r *queueReader) {
 
 		lastText = text
 		printedAt = time.Now()
-		a.waitingFor = what
+		a.waitingFor = what // makes a.acquired announce the end of this wait
 	}
 }
 
@@ -180,7 +180,7 @@ func (r *queueReader) read(ctx context.Context) queueStatus {
 	}
 
 	holder := holders[0]
-	holderChanged := r.token != 0 && r.token != holder.Token
+	holderChanged := r.token != 0 && r.token != holder.Token // 0 until a holder has been seen
 	// Skip readers, because the next one in the list may have held the lock all along.
 	if holderChanged && holder.Mode != state.Reading {
 		r.since = time.Now().Format(" since 15:04")

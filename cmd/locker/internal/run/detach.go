@@ -114,7 +114,8 @@ const undoTimeout = 15 * time.Second
 func (h *held) undoDetach(name string, token int64) bool {
 	deadline := time.Now().Add(undoTimeout)
 	for time.Now().Before(deadline) {
-		// No lock has token 0, so in that case Release only waits for a response.
+		// No lock has token 0, so in that case Release only waits for a response. The loop needs no
+		// pause, because Release returns ErrNoAnswer only after the client's timeout.
 		err := h.Locks.Release(context.Background(), name, token)
 		if err == nil || errors.Is(err, locker.ErrLost) {
 			return true // either way, the lock is not held with this token

@@ -22,13 +22,13 @@ type held struct {
 	reports []locker.Report      // in acquisition order
 	tokens  []int64              // in command-line order
 	lockCtx context.Context      // canceled when any of the locks is no longer held
-	cancels []context.CancelFunc // cancel the contexts that lost derives from, one per lock
+	cancels []context.CancelFunc // cancel the contexts that lockCtx derives from, one per lock
 	job     job.Job              // read while holding the lock, if the run has a tick
 
 	// These fields control the cleanup; see runCleanup.
 	signals         <-chan os.Signal // signals that this program receives after the wait
 	hurryCleanup    bool             // a signal killed the command or asked this program to exit
-	cleanupExpired  chan struct{}    // closed cleanupTimeout after runCleanup first sees hurry
+	cleanupExpired  chan struct{}    // closed cleanupTimeout after runCleanup sees hurryCleanup
 	hasErrorMessage bool             // the run has failed with an error that will be printed
 }
 
@@ -100,7 +100,7 @@ func runCleanup[T any](h *held, f func() T) (result T, returned bool) {
 		case <-h.cleanupExpired:
 			return result, false
 		case s := <-h.signals:
-			if exit.Urgent(s, false /* running */) {
+			if exit.Urgent(s, false /* command is running */) {
 				h.hurryCleanup = true
 			}
 		}

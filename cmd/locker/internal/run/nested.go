@@ -60,7 +60,7 @@ func callerEntries(queue string) map[string]bool {
 	for _, entry := range all {
 		_, escaped, _ := strings.Cut(entry, ":")
 		key, err := url.QueryUnescape(escaped)
-		if err == nil && keys.WaitOf(key) == queue {
+		if err == nil && keys.WaitOf(key) == queue { // WaitOf returns the queue of the key's lock
 			entries[entry] = true
 		}
 	}

@@ -158,8 +158,8 @@ func (o *Options) laterTickNote(last time.Time) string {
 	return note
 }
 
-// lastSuccessIfOverdue describes the job's last success if no run finished in the previous interval, and returns
-// "" otherwise.
+// lastSuccessIfOverdue describes the job's last success if no run finished in the previous
+// interval, and returns "" otherwise.
 func (h *held) lastSuccessIfOverdue(ctx context.Context, o Options) string {
 	if !o.isInfrequent() {
 		return "" // frequent jobs are often late
@@ -177,7 +177,7 @@ func (h *held) lastSuccessIfOverdue(ctx context.Context, o Options) string {
 	endOfPrevious := o.tick.Add(-time.Nanosecond)
 	previousTick := job.TickOf(endOfPrevious, time.Duration(o.every), time.Duration(o.from))
 	if !record.Tick.Before(previousTick) {
-		return ""
+		return "" // the job has completed the previous tick or a later one
 	}
 	return record.SuccessPhrase()
 }
@@ -198,7 +198,9 @@ func (o *Options) nextTick(j job.Job) time.Time {
 // recordCompletion stores an update that completes the tick.
 func (h *held) recordCompletion(u keys.Update) error {
 	err, returned := runCleanup(h, func() error {
-		// Without the record the job would run again, so retry for as long as the lock is held.
+		// Without the record the job would run again, so retry for as long as the lock is held. The
+		// loop needs no pause, because h.record backs off and retries until the client's timeout
+		// before it returns ErrNoAnswer.
 		for {
 			err := h.record(u)
 			if !errors.Is(err, locker.ErrNoAnswer) || h.lockCtx.Err() != nil {
@@ -215,10 +217,13 @@ func (h *held) recordCompletion(u keys.Update) error {
 // record stores as much of an update as the user may write, provided that the lock is still held.
 func (h *held) record(u keys.Update) error {
 	lock := h.reports[0] // a job has only one
+
+	// A fencing token is the ModRevision of the lock's key.
 	stillHeld := []*pb.Compare{keys.Unchanged(keyOf(lock), lock.Token)}
 
-	// Start with the keys that the user may read, and drop the last one whenever etcd denies the
-	// write. The first key holds the tick, so it can't be dropped.
+	// A record has RecordKeys keys, and h.job.Denied counts those at its end that the user may not
+	// read. Start with the others, and drop the last one whenever etcd denies the write. The first
+	// key holds the tick, so it can't be dropped.
 	for numKeys := keys.RecordKeys - h.job.Denied; ; numKeys-- {
 		puts := u.Puts(h.job.Name, numKeys)
 		if len(puts) == 0 {

@@ -44,6 +44,7 @@ func stopScriptOnInterrupt(f func() error) error {
 	// it stays ignored.
 	inForeground := terminal.ForegroundOf(terminal.Controlling()) == unix.Getpgrp()
 	if inForeground && !signal.Ignored(unix.SIGINT) {
+		// If Ctrl-C reached only the command, ExitByInterrupt has to signal the script's shell too.
 		received := len(interrupts) > 0
 		terminal.ExitByInterrupt(received)
 	}
@@ -84,7 +85,7 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 		return held.runCommand(o, signals)
 	})
 
-	held.hasErrorMessage = exit.HasMessage(err)
+	held.hasErrorMessage = exit.HasMessage(err) // suppresses the warning about a failed release
 	held.hurryIfSignaled(err)
 	lost := held.releaseAll()
 	if lost != nil && !held.hasErrorMessage {
@@ -93,8 +94,8 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 	return err
 }
 
-// warnIfOutputTruncated warns that the output file of a command that didn't run is now empty. In `locker
-// run NAME -- pg_dump >db.sql`, the shell truncates the file before this program starts.
+// warnIfOutputTruncated warns that the output file of a command that didn't run is now empty. In
+// `locker run NAME -- pg_dump >db.sql`, the shell truncates the file before this program starts.
 func warnIfOutputTruncated() {
 	if file := proc.TruncatedOutput(); file != "" {
 		show.Notice("the command did not run, but the shell's redirection already truncated %s; "+
@@ -127,7 +128,7 @@ func (h *held) runCommand(o Options, signals <-chan os.Signal) error {
 			}
 		}
 
-		// Hold back signals until the first order has let the command start.
+		// Hold back signals until the first deadline has let the command start.
 		toForward := signals
 		if g.Deadline == 0 {
 			toForward = nil
@@ -162,7 +163,7 @@ func (h *held) forwardSignal(g *guard.Process, s os.Signal) {
 	}
 
 	g.Pass(s.(syscall.Signal))
-	if exit.Urgent(s, true /* running */) {
+	if exit.Urgent(s, true /* command is running */) {
 		h.hurryCleanup = true
 	}
 }
@@ -178,7 +179,7 @@ func (h *held) outcome(o Options, g *guard.Process) error {
 }
 
 // sshWarning returns a warning if the command is ssh, whose remote command may keep running after
-// ssh is killed.
+// ssh is killed. With -tt, the remote command has a terminal, and gets SIGHUP when that closes.
 func (o *Options) sshWarning() string {
 	if filepath.Base(o.argv[0]) != "ssh" || slices.Contains(o.argv, "-tt") {
 		return ""

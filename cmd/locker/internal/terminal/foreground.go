@@ -34,8 +34,8 @@ func ForegroundOf(fd int) int {
 	return int(*(*int32)(unsafe.Pointer(&group)))
 }
 
-// SettingsIfForeground returns the terminal's settings if group is in the foreground. It returns nil for a
-// background group, because the current settings may belong to an editor or a pager.
+// SettingsIfForeground returns the terminal's settings if group is in the foreground. It returns
+// nil for a background group, because the current settings may belong to an editor or a pager.
 func SettingsIfForeground(group int) *unix.Termios {
 	if ForegroundOf(Controlling()) != group {
 		return nil

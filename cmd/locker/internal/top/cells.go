@@ -105,7 +105,7 @@ func (r *row) holderCell(unresponsive *client, expanded bool) cell {
 		return cell{head: named.role(), text: value}
 	case r.onlyReaders():
 		count = plural(n, "reader")
-	default: // `locker release` has overwritten the door
+	default: // readers, and a door that `locker release` has overwritten
 		count = plural(n, "holder")
 	}
 
@@ -154,7 +154,7 @@ func renewal(clients []client, leases lifetimes) (text string, unresponsive *cli
 		switch {
 		case !ok:
 			anyUnread = true
-		case lifetime.Granted == 0:
+		case lifetime.Granted == 0: // the lease no longer exists
 			anyExpired = true
 		case lifetime.Unresponsive():
 			// TTLs differ, so an unresponsive lease outranks even an older healthy one.

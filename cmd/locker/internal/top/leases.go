@@ -53,8 +53,8 @@ func (r *rotation) next(n int, skip []int64) (ids []int64) {
 	return ids
 }
 
-// setIDs sets the leases to poll in every round, and all leases, which take turns. Both lists must be
-// sorted.
+// setIDs sets the leases to poll in every round, and all leases, which take turns. Both lists must
+// be sorted.
 func (t *leaseTable) setIDs(ids, all []int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -74,7 +74,8 @@ func (t *leaseTable) nextBatch() []int64 {
 	return append(onScreen, offScreen...)
 }
 
-// store records the outcome of a round that asked for the leases in batch and got those in read.
+// store records the outcome of a round of lease reads. batch lists the requested leases, and the
+// map holds those that etcd reported.
 func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err error, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -84,8 +85,8 @@ func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err err
 		return
 	}
 
-	// Wanted leases keep their lifetimes until their next turn. The view may still be reading the
-	// old map, so build a new one.
+	// A round may not cover all leases on the screen, so they keep their lifetimes until their next
+	// turn. The view may still be reading the old map, so build a new one.
 	updated := make(map[int64]state.Lifetime, len(t.onScreen.ids))
 	for _, id := range t.onScreen.ids {
 		if lifetime, ok := t.lifetimes[id]; ok {
@@ -93,7 +94,7 @@ func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err err
 		}
 	}
 
-	// A lease that etcd didn't report in time is missing from read, and becomes unread again.
+	// A lease that etcd didn't report in time loses its old lifetime, and counts as unread again.
 	for _, id := range batch {
 		delete(updated, id)
 	}
@@ -111,8 +112,10 @@ func (t *leaseTable) load() (lifetimes map[int64]state.Lifetime, responded time.
 	return t.lifetimes, t.responded, t.err
 }
 
-// pollLeases reads the wanted leases until ctx is done. Each round ends with a linearizable read,
-// so it doubles as a health check. requests bounds the reads.
+// pollLeases reads a batch of leases in each round, until ctx is done. Each round ends with a
+// linearizable read of the probe key, so it doubles as a health check. The reads use requestCtx,
+// which outlives ctx briefly so that they can finish, because etcd logs an error for a canceled
+// read.
 func (m *monitor) pollLeases(ctx, requestCtx context.Context) {
 	var tracker state.Tracker
 	ticks := time.NewTicker(leaseInterval)

@@ -31,7 +31,7 @@ type mirror struct {
 type progress struct {
 	changes     int // grows whenever the keys change
 	gaps        int // how often the watch has reported that it may have missed events
-	coveredGaps int // the value of gaps when the last successful scan began; 0 before the first scan
+	coveredGaps int // the value of gaps when the last successful scan began; 0 if there was none
 }
 
 func (p progress) loaded() bool    { return p.coveredGaps > 0 }
@@ -68,8 +68,9 @@ func (m *mirror) apply(event etcd.Event, now time.Time) {
 		return // the key is not selected
 	}
 	if old == nil && need == etcd.IfLeased && event.KV.Lease == 0 {
-		// Drop another application's value, but still invalidate any older version that a read in
-		// progress returns. If the key blocks a lock, it is then read again.
+		// Without a lease, the key is presumably another application's. Drop its value, but still
+		// invalidate any older version that a read in progress returns. If the key blocks a lock,
+		// it is then read again.
 		tombstone := &mvccpb.KeyValue{Key: event.KV.Key, ModRevision: event.KV.ModRevision}
 		event = etcd.Event{KV: tombstone, Deleted: true}
 	}
@@ -79,7 +80,9 @@ func (m *mirror) apply(event etcd.Event, now time.Time) {
 		m.journal[key] = event // the read in progress may miss this change
 	}
 	if event.KV.ModRevision <= m.scanRevision {
-		return // a late put would resurrect a key that the scan found deleted
+		// The last scan already reflects this event, and a late put would resurrect a key that the
+		// scan found deleted.
+		return
 	}
 
 	m.keys.Apply(event)
@@ -88,7 +91,7 @@ func (m *mirror) apply(event etcd.Event, now time.Time) {
 		return // a read has overtaken the event, or the deleted key was not in the mirror
 	}
 
-	seen := moment{at: now, exact: true}
+	seen := moment{at: now, exact: true} // unlike a read, the watch reports changes as they occur
 	if kv == nil {
 		m.timeline.delete(old, event.KV.ModRevision, m.keys.KVs, seen)
 	} else {
@@ -115,7 +118,7 @@ func (m *mirror) abortRead() {
 	m.recheckBlockers = true // so that a failed read of blockers is retried
 }
 
-// finishScan replaces all keys with the result of a scan that began at the revision floor. gaps is
+// finishScan replaces all keys with the result of a scan that began at scanRevision. gaps is
 // the result of beginRead.
 func (m *mirror) finishScan(scanned state.Keyspace, scanRevision int64, gaps int, now time.Time) {
 	m.mu.Lock()
@@ -138,8 +141,9 @@ func (m *mirror) finishScan(scanned state.Keyspace, scanRevision int64, gaps int
 	m.progress.changes++
 }
 
-// possibleBlockers returns the keys to read in order to learn what waiters are blocked by, and forgets the
-// keys that no longer block anyone. It returns nil if nothing has happened since the last call.
+// possibleBlockers returns the keys to read in order to learn what waiters are blocked by, and
+// forgets the keys that no longer block anyone. It returns nil if nothing has happened since the
+// last call.
 func (m *mirror) possibleBlockers() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -167,15 +171,15 @@ func (m *mirror) possibleBlockers() []string {
 	return m.keys.Blockers()
 }
 
-// finishBlockerRead ends a read of the keys that blockers returned, and stores those that have no
-// lease.
+// finishBlockerRead ends a read of the keys from [mirror.possibleBlockers], and stores those that
+// have no lease.
 func (m *mirror) finishBlockerRead(kvs []*mvccpb.KeyValue) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
 	for _, kv := range kvs {
 		if kv.Lease != 0 {
-			continue // an ordinary holder, which the watch reports
+			continue // not a blocker; the mirror gets leased keys from the watch and from scans
 		}
 		key := string(kv.Key)
 		if event, ok := m.journal[key]; ok && event.KV.ModRevision > kv.ModRevision {

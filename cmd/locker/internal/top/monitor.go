@@ -57,7 +57,8 @@ func startMonitor(conn *connect.Conn, selection state.Selection) *monitor {
 	}
 	m.leases.responded = time.Now() // the first round of lease reads also gets maxDelay
 
-	// Requests have their own context, so that those in flight can finish when the loops stop.
+	// Requests have their own context, so that those in flight can finish when the loops stop. etcd
+	// logs an error for a canceled read.
 	ctx, stopLoops := context.WithCancel(context.Background())
 	requestCtx, abortRequests := context.WithCancel(context.Background())
 
@@ -100,13 +101,13 @@ func (m *monitor) handle(e etcd.Event) {
 	case e.KV != nil:
 		m.mirror.apply(e, time.Now())
 	default: // the watch has opened, or may have missed a change while it was open
-		opened := e.Opened != 0
+		opened := e.Opened != 0 // the revision at which the watch opened, if it did
 		m.mirror.recordGap(opened)
 		if opened {
 			// checkHealth treats the watch as disconnected whenever the counter is past this value.
 			m.movesAtOpen.Store(m.conn.Etcd.Stats().StreamsMoved)
 		}
-		syncutil.Notify(m.watchGap)
+		syncutil.Notify(m.watchGap) // wakes readKeys for a scan
 	}
 }
 
@@ -122,7 +123,7 @@ func (m *monitor) frame(v *view, width, height int) string {
 	// Drawing the frame has determined which rows are visible.
 	m.leases.setIDs(v.visibleLeases(), v.allLeases)
 	if !wasLoaded && m.shown.loaded() {
-		syncutil.Notify(m.firstRows)
+		syncutil.Notify(m.firstRows) // makes pollLeases read their leases immediately
 	}
 	return frame
 }
@@ -131,7 +132,7 @@ func (m *monitor) frame(v *view, width, height int) string {
 func (m *monitor) updateRows(v *view, now time.Time) {
 	latest := m.mirror.status()
 	if latest.changes == m.shown.changes || !latest.loaded() {
-		m.caughtUp = now
+		m.caughtUp = now // checkHealth marks the screen stale if this time gets too old
 		return
 	}
 
@@ -169,7 +170,8 @@ func (m *monitor) checkHealth(v *view, now time.Time) {
 	case err != nil:
 		v.staleReason = describe(err)
 	case m.conn.Etcd.Stats().StreamsMoved != m.movesAtOpen.Load():
-		v.staleReason = "the watch is disconnected" // it has left its stream, and has not reopened yet
+		// The watch has left the stream on which it opened, and has not reopened yet.
+		v.staleReason = "the watch is disconnected"
 	case m.mirror.status().gaps > m.shown.coveredGaps:
 		v.staleReason = "reloading the keys"
 	case now.Sub(m.caughtUp) > maxDelay:

@@ -19,19 +19,20 @@ const (
 	// cooldownFactor limits work that grows with the keyspace to about 5% of the time.
 	cooldownFactor = 20
 
-	// maxCooldownPerKey is restFactor times what a slow member needs to scan one key.
+	// maxCooldownPerKey is cooldownFactor times what a slow member needs to scan one key.
 	maxCooldownPerKey = 500 * time.Microsecond
 )
 
-// cooldownAfter returns how long to pause after processing n keys. The elapsed time alone is no measure
-// of the work, because it includes any outage of etcd and any pause of this process.
+// cooldownAfter returns how long to pause after processing n keys. The elapsed time alone is no
+// measure of the work, because it includes any outage of etcd and any pause of this process.
 func cooldownAfter(elapsed time.Duration, n int64) time.Duration {
 	return min(cooldownFactor*elapsed, time.Duration(n)*maxCooldownPerKey)
 }
 
 // readKeys runs until ctx is done, and reads what the watch cannot supply: all keys after a gap,
 // and keys without a lease that block waiters. It retries failed reads, except for the first scan.
-// requests bounds the reads.
+// The reads use requestCtx, which outlives ctx briefly so that they can finish, because etcd logs
+// an error for a canceled read.
 func (m *monitor) readKeys(ctx, requestCtx context.Context) {
 	// Wait for the watch to open. Changes between an earlier scan and that moment would be missed.
 	select {
@@ -89,8 +90,8 @@ func (m *monitor) pause(ctx context.Context) {
 	}
 }
 
-// scan reads all selected keys into the mirror. Even if it fails, it returns how long to rest
-// before the next scan.
+// scan reads all selected keys into the mirror. Even if it fails, it returns how long to wait
+// before the next scan, to limit the load on etcd.
 func (m *monitor) scan(ctx context.Context) (cooldown time.Duration, err error) {
 	// This request waits out an outage. The scan that follows covers the gaps reported meanwhile.
 	limit := m.conn.Etcd.Within(ctx)

@@ -130,7 +130,7 @@ func classify(h state.Holder) (id rowID, isReplica bool) {
 func (r *row) addWaiters(s snapshot, h state.Holder) {
 	for _, w := range h.Waiters {
 		key := keys.Entry(h.Name, w.Lease)
-		revision := w.Since
+		revision := w.Since // when the client joined the queue or took the door; orders the waiters
 
 		door := s.KVs[h.Name]
 		if h.RWLock != "" && door != nil && door.ModRevision == w.Since {

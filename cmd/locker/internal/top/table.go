@@ -92,7 +92,8 @@ func (l layout) total() int {
 	return n
 }
 
-// newLayout fits the titles and lines into the width of the screen.
+// newLayout fits the titles and lines into the width of the screen. A column that is dropped gets
+// width 0.
 func newLayout(lines []line, width int) layout {
 	widths, least := measure(lines, width)
 
@@ -153,8 +154,9 @@ func (l layout) nextToShrink(least layout) int {
 	return widest
 }
 
-// draw returns the output for one line. Each cell is positioned absolutely, so a terminal that
-// disagrees about the width of a character doesn't shift the rest of the line.
+// draw returns the output for one line, omitting columns of width 0. Each cell is positioned
+// absolutely, so a terminal that disagrees about the width of a character doesn't shift the rest of
+// the line.
 func (l layout) draw(cells line) string {
 	var b strings.Builder
 	column := 1 // terminals count from 1

@@ -70,7 +70,7 @@ func (v *view) setRows(rows []*row) {
 // failing jobs, and counts both kinds.
 func (v *view) putTroubleFirst() {
 	leases := v.unresponsiveLeases()
-	if v.rows != nil && slices.Equal(leases, v.unresponsive) {
+	if v.rows != nil && slices.Equal(leases, v.unresponsive) { // setRows resets v.rows to nil
 		return // neither the rows nor their health have changed
 	}
 	v.unresponsive = leases
