@@ -85,14 +85,14 @@ type invocation struct {
 	command
 	*connect.Settings
 	ownFlags *flag.FlagSet             // the command's flags, without the connection flags
-	do       func(args []string) error // runs the command with the arguments that are not flags
+	action   func(args []string) error // runs the command with the arguments that are not flags
 	args     []string                  // all arguments after the command's name
 }
 
 // prepare returns an invocation of c whose flags are defined, but not yet parsed.
 func (c command) prepare(settings *connect.Settings) *invocation {
 	in := &invocation{command: c, Settings: settings, ownFlags: cli.NewFlagSet()}
-	in.do = c.setUp(in)
+	in.action = c.setUp(in)
 	return in
 }
 
@@ -119,7 +119,7 @@ func (in *invocation) run(args []string) error {
 		return flagError(err, "locker "+in.name+" -h")
 	}
 
-	return in.do(rest)
+	return in.action(rest)
 }
 
 // parseFlags sets the flags and returns the remaining arguments.

@@ -17,7 +17,7 @@ func stubbed(t *testing.T, name string, do func(args []string) error) *invocatio
 	c, err := findCommand(name)
 	require.NoError(t, err)
 	in := c.prepare(new(connect.Settings))
-	in.do = do
+	in.action = do
 	return in
 }
 

@@ -68,7 +68,7 @@ func dispatch(args []string) error {
 	}
 	if err != nil {
 		// The command still converts the error, because check must report every error as UNKNOWN.
-		return intendedCommand(args).fail(args, flagError(err, "locker help"))
+		return intendedCommand(args).convertedError(args, flagError(err, "locker help"))
 	}
 	if flags.NArg() == 0 {
 		overview(os.Stderr)
@@ -88,8 +88,8 @@ func dispatch(args []string) error {
 	// Read the environment only after parsing the flags, so that an invalid variable can neither
 	// prevent -h from working nor override a valid flag.
 	in := cmd.prepare(&settings)
-	action := in.do
-	in.do = func(args []string) error {
+	action := in.action
+	in.action = func(args []string) error {
 		if !in.offline {
 			if err := settings.Complete(); err != nil {
 				return err
@@ -99,7 +99,7 @@ func dispatch(args []string) error {
 	}
 
 	err = in.run(commandArgs)
-	return cmd.fail(args, err)
+	return cmd.convertedError(args, err)
 }
 
 // intendedCommand returns the first command that the arguments name, for use when the flags before
@@ -113,8 +113,8 @@ func intendedCommand(args []string) command {
 	return command{}
 }
 
-// fail passes a non-nil err through the command's convertError hook, if it has one.
-func (c command) fail(args []string, err error) error {
+// convertedError passes a non-nil err through the command's convertError hook, if it has one.
+func (c command) convertedError(args []string, err error) error {
 	if err == nil || c.convertError == nil {
 		return err
 	}

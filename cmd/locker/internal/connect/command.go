@@ -17,7 +17,7 @@ func (c *Settings) Command(subcommand, name string) string {
 	words = appendFileFlag(words, "-cacert", c.cacert)
 	words = appendFileFlag(words, "-cert", c.cert)
 	words = appendFileFlag(words, "-key", c.key)
-	if !c.insecure {
+	if !c.insecureTransport {
 		words = append(words, "-insecure-transport=false")
 	}
 	if c.skipVerify {

@@ -61,7 +61,7 @@ func TestCommand(t *testing.T) {
 			require.Equal(t, []string{name}, rest)
 			pastedUser, password := pasted.credentials()
 			require.Equal(t, []string{user, test.password}, []string{pastedUser, password})
-			require.Equal(t, []any{c.cacert, c.cert, c.key, c.insecure, c.skipVerify}, []any{pasted.cacert, pasted.cert, pasted.key, pasted.insecure, pasted.skipVerify})
+			require.Equal(t, []any{c.cacert, c.cert, c.key, c.insecureTransport, c.skipVerify}, []any{pasted.cacert, pasted.cert, pasted.key, pasted.insecureTransport, pasted.skipVerify})
 
 			elsewhere, _ := resolve(t, args, map[string]string{"ETCDCTL_ENDPOINTS": "other:1"}, "ETCDCTL_ENDPOINTS=other:2")
 			if c.endpoints == "" {

@@ -22,16 +22,16 @@ func TestConnection_Order(t *testing.T) {
 		err  string
 	}{
 		"nothing":                    {want: Settings{}},
-		"the file":                   {file: "ETCDCTL_ENDPOINTS=f:1\nETCDCTL_USER=u\nETCDCTL_PASSWORD=p", want: Settings{endpoints: "f:1", user: "u", password: "p", file: "FILE"}},
+		"the file":                   {file: "ETCDCTL_ENDPOINTS=f:1\nETCDCTL_USER=u\nETCDCTL_PASSWORD=p", want: Settings{endpoints: "f:1", user: "u", password: "p", endpointsFile: "FILE"}},
 		"a variable":                 {env: map[string]string{"ETCDCTL_ENDPOINTS": "v:1"}, file: "ETCDCTL_ENDPOINTS=f:1\nETCDCTL_USER=u:p", want: Settings{endpoints: "v:1"}},
 		"a flag":                     {args: []string{"--endpoints", "a:1"}, env: map[string]string{"ETCDCTL_ENDPOINTS": "wrong"}, file: "wrong", want: Settings{endpoints: "a:1"}},
-		"a flag of another kind":     {args: []string{"--user", "a:b"}, file: "ETCDCTL_ENDPOINTS=f:1\nETCDCTL_USER=u\nETCDCTL_PASSWORD=p", want: Settings{endpoints: "f:1", user: "a:b", file: "FILE"}},
+		"a flag of another kind":     {args: []string{"--user", "a:b"}, file: "ETCDCTL_ENDPOINTS=f:1\nETCDCTL_USER=u\nETCDCTL_PASSWORD=p", want: Settings{endpoints: "f:1", user: "a:b", endpointsFile: "FILE"}},
 		"a wrong variable":           {env: map[string]string{"ETCDCTL_ENDPOINTS": "wrong"}, err: `ETCDCTL_ENDPOINTS="wrong"`},
 		"SRV discovery":              {env: map[string]string{"ETCDCTL_DISCOVERY_SRV": "example.com"}, err: "ETCDCTL_DISCOVERY_SRV is not supported"},
-		"SRV discovery and the file": {env: map[string]string{"ETCDCTL_DISCOVERY_SRV": "example.com"}, file: "ETCDCTL_ENDPOINTS=f:1", want: Settings{endpoints: "f:1", file: "FILE"}},
+		"SRV discovery and the file": {env: map[string]string{"ETCDCTL_DISCOVERY_SRV": "example.com"}, file: "ETCDCTL_ENDPOINTS=f:1", want: Settings{endpoints: "f:1", endpointsFile: "FILE"}},
 		"a wrong line":               {file: "wrong", err: "FILE: line 1 is not"},
 		"a wrong setting":            {file: "ETCDCTL_COMMAND_TIMEOUT=x", err: `FILE: ETCDCTL_COMMAND_TIMEOUT="x"`},
-		"variables of other kind":    {file: "ETCDCTL_API=3\nTZ=UTC\nETCDCTL_ENDPOINTS=f:1", want: Settings{endpoints: "f:1", file: "FILE"}},
+		"variables of other kind":    {file: "ETCDCTL_API=3\nTZ=UTC\nETCDCTL_ENDPOINTS=f:1", want: Settings{endpoints: "f:1", endpointsFile: "FILE"}},
 	} {
 		t.Run(what, func(t *testing.T) {
 			path := filepath.Join(t.TempDir(), "locker.conf")
@@ -50,8 +50,8 @@ func TestConnection_Order(t *testing.T) {
 				return
 			}
 			require.NoError(t, err)
-			require.Equal(t, []any{test.want.endpoints, test.want.user, test.want.password, strings.ReplaceAll(test.want.file, "FILE", path)},
-				[]any{c.endpoints, c.user, c.password, c.file})
+			require.Equal(t, []any{test.want.endpoints, test.want.user, test.want.password, strings.ReplaceAll(test.want.endpointsFile, "FILE", path)},
+				[]any{c.endpoints, c.user, c.password, c.endpointsFile})
 		})
 	}
 }

@@ -36,16 +36,16 @@ func (c *Settings) NewConn(locks locker.Client) *Conn {
 // Connect opens a connection that lasts until ctx is done. The caller must close it before then.
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
 	// Build the configuration only once, because the files that it reads may be pipes.
-	if c.client == nil {
+	if c.sharedConfig == nil {
 		shared, err := c.clientConfig()
 		if err != nil {
 			return nil, err
 		}
-		c.client = shared
+		c.sharedConfig = shared
 	}
 
 	// The caller may raise DialTimeout between attempts. A negative one counts as unset.
-	config := *c.client
+	config := *c.sharedConfig
 	config.DialTimeout = max(0, time.Duration(c.DialTimeout))
 
 	locks, err := locker.NewFromConfig(ctx, config, int64(ttl.Seconds()), c.options()...)
@@ -74,7 +74,7 @@ func (c *Settings) clientConfig() (*clientv3.Config, error) {
 
 	isHTTPS := func(endpoint string) bool { return strings.HasPrefix(endpoint, "https://") }
 	impliesTLS := c.cacert != "" || c.cert != "" || slices.ContainsFunc(endpoints, isHTTPS)
-	if !c.insecure || impliesTLS {
+	if !c.insecureTransport || impliesTLS {
 		config.TLS = &tls.Config{InsecureSkipVerify: c.skipVerify}
 	}
 	if err := locker.UseCertificates(&config, c.cacert, c.cert, c.key); err != nil {
@@ -125,8 +125,8 @@ func (c *Settings) Explain(err error) error {
 // by what to check.
 func (c *Settings) describeUnreachable(err error) string {
 	where := c.endpoints.orDefault()
-	if c.file != "" {
-		where += " (set in " + c.file + ")"
+	if c.endpointsFile != "" {
+		where += " (set in " + c.endpointsFile + ")"
 	}
 	text := "etcd is not responding at " + where
 

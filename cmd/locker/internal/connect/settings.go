@@ -22,18 +22,18 @@ import (
 type Settings struct {
 	endpoints                         endpoints
 	cacert, cert, key, user, password string
-	insecure, skipVerify              bool
+	insecureTransport, skipVerify     bool
 	DialTimeout, Timeout              cli.Duration
 
 	// ReportMembers prints a line whenever the client begins or ceases to avoid an etcd member.
 	ReportMembers bool
 
-	given map[string]bool // flags set by the command line, a variable or the file
-	file  string          // path of the configuration file, if it set the endpoints
+	given         map[string]bool // flags set by the command line, a variable or the file
+	endpointsFile string          // path of the configuration file, if it set the endpoints
 
 	// A file may be a pipe, so each is read only once, however often the command connects.
-	readConfig func() (config, error)
-	client     *clientv3.Config // nil until the first call to Connect
+	readConfig   func() (config, error)
+	sharedConfig *clientv3.Config // nil until the first call to Connect
 }
 
 // The defaults of -dial-timeout and -command-timeout, which are the same as etcdctl's. A request
@@ -50,11 +50,11 @@ func (c *Settings) Flags() *flag.FlagSet {
 	// come both before and after the subcommand.
 	if c.given == nil {
 		*c = Settings{
-			insecure:    true,
-			DialTimeout: cli.Duration(defaultDialTimeout),
-			Timeout:     cli.Duration(defaultCommandTimeout),
-			given:       map[string]bool{},
-			readConfig:  sync.OnceValues(readConfig),
+			insecureTransport: true,
+			DialTimeout:       cli.Duration(defaultDialTimeout),
+			Timeout:           cli.Duration(defaultCommandTimeout),
+			given:             map[string]bool{},
+			readConfig:        sync.OnceValues(readConfig),
 		}
 	}
 
@@ -67,7 +67,7 @@ func (c *Settings) Flags() *flag.FlagSet {
 	flags.StringVar(&c.user, "user", c.user, "etcd user to authenticate as: `name[:password]`")
 	flags.StringVar(&c.password, "password", c.password,
 		"`password` for -user; if set, the user name may contain a colon")
-	flags.BoolVar(&c.insecure, "insecure-transport", c.insecure,
+	flags.BoolVar(&c.insecureTransport, "insecure-transport", c.insecureTransport,
 		"disable TLS unless -cacert, -cert or an https endpoint is given (default true)")
 	flags.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify,
 		"skip verification of server certificates")
@@ -105,7 +105,7 @@ func (c *Settings) Complete() error {
 		return err
 	}
 	if c.given["endpoints"] {
-		c.file = file.path // for error messages
+		c.endpointsFile = file.path // for error messages
 		return nil
 	}
 

@@ -19,7 +19,7 @@ const (
 	// guard and once for the remaining processes.
 	killTimeout = 10 * time.Second
 
-	// A holder that takes no longer than minStuck is never late; see [isLate].
+	// A holder that takes no longer than minStuck is never late; see [wasSlowToStop].
 	minStuck = 7 * time.Second
 
 	// slack allows for the time to stop a command, and for etcd rounding a lease's TTL to seconds.
@@ -76,15 +76,15 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 				// The lease wasn't seen to run out, so assume that the holder has revoked it.
 				took := time.Since(began)
 				time.Sleep(stopGrace)
-				return isLate(took, ttl, last)
+				return wasSlowToStop(took, ttl, last)
 
 			case current.Renewed && checkDue:
 				// The holder reached etcd after its check was due, so assume that it has noticed.
-				late := isLate(time.Since(began), ttl, current)
+				slow := wasSlowToStop(time.Since(began), ttl, current)
 				time.Sleep(stopGrace)
 				granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
 				stillLeased := granted > 0
-				return late || stillLeased
+				return slow || stillLeased
 			}
 			last = current
 		}
@@ -94,9 +94,9 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 	return false // after longestWait, even a partitioned holder has stopped
 }
 
-// isLate reports whether a holder that kept its lease for this long after the overwrite was slow to
+// wasSlowToStop reports whether a holder that kept its lease for this long after the overwrite was slow to
 // stop. last is the latest read of that lease.
-func isLate(took, ttl time.Duration, last state.Lifetime) bool {
+func wasSlowToStop(took, ttl time.Duration, last state.Lifetime) bool {
 	// A holder may need a whole interval to notice the loss, because a new holder doesn't watch its
 	// key yet and only checks it once per interval.
 	interval := checkInterval(ttl)

@@ -58,7 +58,7 @@ func (s *scene) overwrite(t *testing.T) state.Holder {
 	require.NoError(t, err)
 	own, err := c.Etcd.GrantUnrenewed(c.Etcd.Within(t.Context()), time.Hour, keys.PlaceholderTag)
 	require.NoError(t, err)
-	require.NoError(t, change(c, h, keys.Put("job", "operator", own)))
+	require.NoError(t, changeIfUnmodified(c, h, keys.Put("job", "operator", own)))
 	return h
 }
 
@@ -169,7 +169,7 @@ func TestAwaitStop_Late(t *testing.T) {
 
 // If the response to the overwrite is late, the resent request must not mistake the first request's
 // write for a new holder. A real new holder is left alone.
-func TestChange_Duplicate(t *testing.T) {
+func TestChangeIfUnmodified_Duplicate(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
 		s := newScene(t, 1, time.Minute)
 		require.NoError(t, s.holder.Lock("job", "holder", nil).Err)
@@ -178,9 +178,9 @@ func TestChange_Duplicate(t *testing.T) {
 		own, err := s.operator.Etcd.GrantUnrenewed(s.operator.Etcd.Within(t.Context()), time.Hour, keys.PlaceholderTag)
 		require.NoError(t, err)
 		for range 2 {
-			require.NoError(t, change(s.operator, h, keys.Put("job", "operator", own)))
+			require.NoError(t, changeIfUnmodified(s.operator, h, keys.Put("job", "operator", own)))
 		}
-		require.Equal(t, exit.Denied, exit.StatusOf(change(s.operator, h, keys.Put("job", "another operator", h.Lease))))
+		require.Equal(t, exit.Denied, exit.StatusOf(changeIfUnmodified(s.operator, h, keys.Put("job", "another operator", h.Lease))))
 		require.Equal(t, exit.Denied, exit.StatusOf(Delete(s.operator, h)))
 	})
 }

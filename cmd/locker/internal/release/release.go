@@ -104,24 +104,24 @@ func deleteAndAwait(c *connect.Conn, holders []state.Holder, ttls map[int64]time
 }
 
 // changeAll applies op to the key of each holder that is unchanged since it was read. If all the
-// holders have changed, it returns a [NewHolderError].
+// holders have changed, it returns a [HolderChangedError].
 func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) error {
 	// TakeAway's lease allows one timeout for all the changes together, so they run concurrently.
 	errs := make([]error, len(holders))
 	var changing sync.WaitGroup
 	for i, h := range holders {
-		changing.Go(func() { errs[i] = change(c, h, op(h.Name)) })
+		changing.Go(func() { errs[i] = changeIfUnmodified(c, h, op(h.Name)) })
 	}
 	changing.Wait()
 
-	var newHolderErr error
+	var holderChangedErr error
 	applied := false
 	for _, err := range errs {
 		switch {
 		case err == nil:
 			applied = true
 		case exit.StatusOf(err) == exit.Denied: // this holder changed, but other readers may remain
-			newHolderErr = err
+			holderChangedErr = err
 		default:
 			return err
 		}
@@ -130,7 +130,7 @@ func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.
 	if applied {
 		return nil
 	}
-	return newHolderErr
+	return holderChangedErr
 }
 
 // awaitAll calls [awaitStop] concurrently for each lease in ttls, and warns if a holder is stuck.
@@ -191,8 +191,8 @@ func postponeSignals(maxWait time.Duration) (restore func() error) {
 	}
 }
 
-// NewHolderError returns the error for a lock that was not released because its holder changed.
-func NewHolderError(h state.Holder) error {
+// HolderChangedError returns the error for a lock that was not released because its holder changed.
+func HolderChangedError(h state.Holder) error {
 	name := cmp.Or(h.RWLock, h.Name)
 	return exit.Failure{
 		Status: exit.Denied,
@@ -202,16 +202,16 @@ func NewHolderError(h state.Holder) error {
 
 // Delete deletes a key without a lease, unless it has changed since it was read. It deletes the
 // keys in also along with it, if the user may.
-func Delete(c *connect.Conn, h state.Holder, also ...string) error {
+func Delete(c *connect.Conn, h state.Holder, otherKeys ...string) error {
 	ops := []*pb.RequestOp{keys.Delete(h.Name)}
-	for _, key := range also {
+	for _, key := range otherKeys {
 		ops = append(ops, keys.Delete(key))
 	}
 
-	err := change(c, h, ops...)
-	if len(also) > 0 && exit.StatusOf(err) == exit.NoPermission {
+	err := changeIfUnmodified(c, h, ops...)
+	if len(otherKeys) > 0 && exit.StatusOf(err) == exit.NoPermission {
 		// etcd denies a transaction as a whole, and the user may still be allowed to delete h.
-		return change(c, h, ops[0])
+		return changeIfUnmodified(c, h, ops[0])
 	}
 	return err
 }
@@ -219,7 +219,7 @@ func Delete(c *connect.Conn, h state.Holder, also ...string) error {
 // JobRecord lets NAME/.once stand for a job's whole record. If tick is that key, JobRecord returns
 // the key that shows that the job exists, and the record's other keys. For any other key, JobRecord
 // returns tick unchanged.
-func JobRecord(c *connect.Conn, tick state.Holder) (main state.Holder, others []string, err error) {
+func JobRecord(c *connect.Conn, tick state.Holder) (mainKey state.Holder, others []string, err error) {
 	name, _ := keys.JobOf(tick.Name)
 	if tick.Name != keys.Tick(name) {
 		return tick, nil, nil
@@ -239,10 +239,10 @@ func JobRecord(c *connect.Conn, tick state.Holder) (main state.Holder, others []
 
 	// A job that has only failed has no tick, so its status takes that place. The caller's read and
 	// this later one must agree on that.
-	main = tick
+	mainKey = tick
 	if tick.Token == 0 && j.Tick.IsZero() {
 		status := record.KVs[keys.Status(name)]
-		main = state.Holder{Holder: keys.Holder{
+		mainKey = state.Holder{Holder: keys.Holder{
 			Name:  keys.Status(name),
 			Token: status.ModRevision,
 			Lease: status.Lease,
@@ -250,11 +250,11 @@ func JobRecord(c *connect.Conn, tick state.Holder) (main state.Holder, others []
 	}
 
 	for key, kv := range record.KVs {
-		if key != main.Name && kv.Lease == 0 { // a key with a lease is not part of a record
+		if key != mainKey.Name && kv.Lease == 0 { // a key with a lease is not part of a record
 			others = append(others, key)
 		}
 	}
-	return main, others, nil
+	return mainKey, others, nil
 }
 
 // Detached releases a detached lock and hands it off to the first waiter, unless its token has
@@ -263,13 +263,13 @@ func JobRecord(c *connect.Conn, tick state.Holder) (main state.Holder, others []
 func Detached(c *connect.Conn, h state.Holder) error {
 	err := c.Locks.Release(context.Background(), h.Name, h.Token)
 	if errors.Is(err, locker.ErrLost) {
-		return NewHolderError(h)
+		return HolderChangedError(h)
 	}
 	return c.Explain(err)
 }
 
-// change applies ops unless the holder has changed. The first one overwrites or deletes its key.
-func change(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
+// changeIfUnmodified applies ops unless the holder has changed. The first one overwrites or deletes its key.
+func changeIfUnmodified(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
 	result := c.Etcd.CommitAlone(requestLimit(c), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),
 		Success: ops,
@@ -295,5 +295,5 @@ func change(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
 	if alreadyApplied {
 		return nil
 	}
-	return NewHolderError(h)
+	return HolderChangedError(h)
 }

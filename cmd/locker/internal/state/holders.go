@@ -113,10 +113,10 @@ func shownValue(h keys.Holder) string {
 // sorted by name.
 func rwHolders(name string, all []keys.Holder) (list []Holder) {
 	door := keys.Door(name)
-	firstReader := int64(math.MaxInt64) // the lowest token among the readers
+	firstReaderToken := int64(math.MaxInt64) // the lowest token among the readers
 	for _, h := range all {
 		if h.Name != door {
-			firstReader = min(firstReader, h.Token)
+			firstReaderToken = min(firstReaderToken, h.Token)
 		}
 	}
 
@@ -125,7 +125,7 @@ func rwHolders(name string, all []keys.Holder) (list []Holder) {
 	for _, h := range all { // the door sorts before the reader keys
 		switch {
 		case h.Name == door:
-			h = shownDoor(h, firstReader)
+			h = shownDoor(h, firstReaderToken)
 			writerHolds = h.Mode == Writing
 		case writerHolds:
 			continue // this reader will see the writer and back off
@@ -144,9 +144,9 @@ func rwHolders(name string, all []keys.Holder) (list []Holder) {
 
 // shownDoor converts a read-write lock's door for display. The result's Mode is Writing if a writer
 // holds the lock, and empty otherwise. firstReader is the lowest token among the lock's readers.
-func shownDoor(door keys.Holder, firstReader int64) keys.Holder {
+func shownDoor(door keys.Holder, firstReaderToken int64) keys.Holder {
 	mode, value := ModeOf(door.Value)
-	writerHolds := mode == Writing && door.Token < firstReader
+	writerHolds := mode == Writing && door.Token < firstReaderToken
 	noClient := mode == "" // the door is free, or was overwritten, as in a forced release
 	if writerHolds || noClient {
 		door.Mode = mode

@@ -84,7 +84,7 @@ func (k Keyspace) Holders() []Holder {
 		if queued && kv.Lease == 0 {
 			continue // a genuine queue entry has a lease
 		}
-		if k.has(name) {
+		if k.selects(name) {
 			kvs = append(kvs, kv)
 		}
 	}
@@ -100,14 +100,14 @@ func (k Keyspace) Holders() []Holder {
 		return holders
 	}
 	// A pattern such as *door matches a read-write lock's key, but not the name that is shown.
-	return slices.DeleteFunc(holders, func(h Holder) bool { return !k.has(h.Label()) })
+	return slices.DeleteFunc(holders, func(h Holder) bool { return !k.selects(h.Label()) })
 }
 
 // Jobs returns the jobs, sorted by name.
 func (k Keyspace) Jobs() (jobs []job.Job) {
 	for key := range k.KVs {
 		name, isJob := keys.JobOf(key)
-		if !isJob || !k.has(name) {
+		if !isJob || !k.selects(name) {
 			continue
 		}
 

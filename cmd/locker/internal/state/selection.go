@@ -44,20 +44,20 @@ func Select(ctx context.Context, c *connect.Conn, arg string) (Selection, error)
 	return Selection{Prefix: beforeStar, pattern: pattern}, nil
 }
 
-// has reports whether a name is selected. If it is, so is every key that begins with the name.
-func (s Selection) has(name string) bool {
+// selects reports whether a name is selected. If it is, so is every key that begins with the name.
+func (s Selection) selects(name string) bool {
 	return strings.HasPrefix(name, s.Prefix) && (s.pattern == nil || s.pattern.MatchString(name))
 }
 
 // Need reports whether a key may belong to a selected lock or job.
 func (s Selection) Need(key string) etcd.Need {
-	if job, isJob := keys.JobOf(key); isJob && s.has(job) {
+	if job, isJob := keys.JobOf(key); isJob && s.selects(job) {
 		return etcd.Always // a job's keys have no lease
 	}
-	if key == s.Prefix && s.has(key) {
+	if key == s.Prefix && s.selects(key) {
 		return etcd.Always // the user named this key, which blocks the lock even without a lease
 	}
-	if lock, _ := keys.LockOf(key); s.has(lock) {
+	if lock, _ := keys.LockOf(key); s.selects(lock) {
 		return etcd.IfLeased // without a lease, it is another application's data
 	}
 	return etcd.Skip
