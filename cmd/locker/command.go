@@ -59,6 +59,7 @@ func findCommand(name string) (command, error) {
 		names = append(names, c.name)
 	}
 
+	// The name may be another tool's word for a command, such as unlock, or else a typo.
 	matches := synonyms[strings.ToLower(name)]
 	if matches == nil {
 		matches = cli.Suggest(name, names)
@@ -108,7 +109,8 @@ func (in *invocation) run(args []string) error {
 	rest, err := in.parseFlags(allFlags, args)
 	if errors.Is(err, flag.ErrHelp) {
 		if slices.Contains(args, "--") {
-			// The -h may be a lock name from a shell variable, so fail instead of showing the help.
+			// The -h may be a lock name from a shell variable, as in `locker run $name -- cmd`.
+			// Showing the help would exit with status 0, as if cmd had succeeded.
 			return exit.Usagef("-h is a flag, so nothing was done; " +
 				"put -- before a name that starts with a dash")
 		}
@@ -126,7 +128,8 @@ func (in *invocation) run(args []string) error {
 func (in *invocation) parseFlags(flags *flag.FlagSet, args []string) (rest []string, err error) {
 	switch {
 	case in.name == "run":
-		// Stop at the first name, because run checks its own arguments.
+		// Stop at the first name, because `locker run` itself splits the rest into lock names and a
+		// command line, at the --.
 		err = flags.Parse(args)
 		rest = flags.Args()
 		consumed := len(args) - len(rest)
@@ -136,7 +139,8 @@ func (in *invocation) parseFlags(flags *flag.FlagSet, args []string) (rest []str
 		return rest, err
 
 	case in.offline:
-		// Stop at the first name, because the completion scripts pass flags as data.
+		// The command is version or completion. Stop at the first argument that is not a flag,
+		// because the completion scripts pass flags as data.
 		err = flags.Parse(args)
 		return flags.Args(), err
 

@@ -70,7 +70,8 @@ func printWords(w io.Writer, name, current string) error {
 		fmt.Fprintf(w, "%s%s\t%s\n", dash, f.Name, meaning)
 	}
 
-	// Connection flags may also come before the command.
+	// Connection flags may also come before the command, when cmd is still the zero value. An
+	// offline command doesn't connect to etcd.
 	if name != "help" && !cmd.offline {
 		new(connect.Settings).Flags().VisitAll(printFlag)
 	}

@@ -41,8 +41,9 @@ time on a terminal and in UTC otherwise.`,
 
 // get prints the value of each holder of the named lock.
 func get(c *connect.Conn, name string, asJSON bool) error {
-	// On a terminal, show a job's tick in local time instead of as stored. If the key can't be read
-	// as a tick, it is treated like any other.
+	// The name may be JOB/.once, which stores the job's tick: the scheduled time of its last
+	// completed run. On a terminal, show it in local time instead of as stored. If the key can't be
+	// read as a tick, it is treated like any other.
 	jobName, _ := keys.JobOf(name)
 	if name == keys.Tick(jobName) && !asJSON && terminal.Is(os.Stdout) {
 		j, err := state.Job(context.Background(), c, jobName)
@@ -59,13 +60,14 @@ func get(c *connect.Conn, name string, asJSON bool) error {
 		return getErr
 	}
 
-	// No ordinary lock has this name, but a read-write lock may.
+	// No ordinary lock has this name, but a read-write lock may. Such a lock is looked up by its
+	// door, the key that its waiters queue for.
 	holders, _, err := state.HoldersOf(context.Background(), c, keys.Door(name))
 	if err != nil {
 		return err
 	}
 	if len(holders) == 0 {
-		return state.Hint(c, name, getErr)
+		return state.Hint(c, name, getErr) // suggests what the user may have meant
 	}
 	for _, h := range holders {
 		if err := printValue(name, h, asJSON); err != nil {
@@ -75,7 +77,8 @@ func get(c *connect.Conn, name string, asJSON bool) error {
 	return nil
 }
 
-// printTick prints a job's last completed tick, and when its run finished if that is known.
+// printTick prints a job's last completed tick, and when its run finished if that is known. A tick
+// is the scheduled time that a run is for.
 func printTick(j job.Job) error {
 	text := job.ShowTick(j.Tick)
 

@@ -45,10 +45,11 @@ func main() {
 	os.Exit(status)
 }
 
-// dispatch runs the command that args name. Connection flags may come before or after the command.
+// dispatch runs the command given in args. Connection flags may come before or after the command.
 func dispatch(args []string) error {
 	if len(args) > 0 {
-		// The guard and the gate are not for users: locker run starts them as helper processes.
+		// The guard and the gate are not for users: locker run starts them as helper processes, to
+		// launch and supervise its command.
 		switch args[0] {
 		case proc.GuardArg:
 			return guard.Main(args[1:])
@@ -67,7 +68,8 @@ func dispatch(args []string) error {
 		return nil
 	}
 	if err != nil {
-		// The command still converts the error, because check must report every error as UNKNOWN.
+		// The command still converts the error, because `locker check` must report every error as
+		// UNKNOWN.
 		return intendedCommand(args).convertedError(args, flagError(err, "locker help"))
 	}
 	if flags.NArg() == 0 {
@@ -90,7 +92,7 @@ func dispatch(args []string) error {
 	in := cmd.prepare(&settings)
 	action := in.action
 	in.action = func(args []string) error {
-		if !in.offline {
+		if !in.offline { // the command connects to etcd
 			if err := settings.Complete(); err != nil {
 				return err
 			}

@@ -1,5 +1,13 @@
 // Package check evaluates job records and formats the result for Nagios or Prometheus. It sends no
 // requests.
+//
+// A tick is the scheduled time that a run is for, or a number that the user passed instead. A job
+// is late if its last success is older than a limit, which the -within flag sets. It is failing if
+// its last run failed, which alone leaves its status OK.
+//
+// A job's record has three keys, in this order: tick (the last completed tick), run (when the last
+// successful run began and ended) and status (failures and the next tick). A user may have
+// permission for only the first one or two. [job.Job.Denied] is the number of remaining keys.
 package check
 
 import (
@@ -38,10 +46,10 @@ const (
 	maxLine  = 1000
 )
 
-// Jobs returns the worst status among the jobs, and describes those that need attention. A within
-// of 0 selects the default limit. holderOf returns who holds a job's lock, which matters because a
-// hung run keeps all other hosts from running the job. It is called only for jobs that are
-// described and not OK.
+// Jobs returns the worst status among the jobs, and describes those that need attention. If within
+// is 0, each job has its default limit. holderOf returns who holds a job's lock, which matters
+// because a hung run keeps all other hosts from running the job. It is called only for jobs that
+// are described and not OK.
 func Jobs(jobs []job.Job, now time.Time, within time.Duration, holderOf func(job string) string) (Status, string) {
 	if len(jobs) == 0 {
 		return Unknown, "no jobs found"
@@ -87,7 +95,8 @@ type finding struct {
 	failing bool // the last run failed, although the job may not be late yet
 }
 
-// describe joins the texts of findings.
+// describe joins the findings' texts. holderOf returns who holds a job's lock, or "" if it is free
+// or can't be read.
 func describe(findings []finding, holderOf func(job string) string) string {
 	var texts []string
 	for _, f := range findings {
@@ -103,7 +112,7 @@ func describe(findings []finding, holderOf func(job string) string) string {
 	return strings.Join(texts, "; ")
 }
 
-// headline says how many out of total jobs are in the state that the status reports.
+// headline returns a summary for the overall status, such as "4 of 9 jobs are late or failing".
 func headline(status Status, findings []finding, total int) string {
 	states := map[Status]string{
 		OK:       "failing but not late yet",
@@ -142,7 +151,8 @@ func deadline(j job.Job, within time.Duration) time.Time {
 		return end.Add(within)
 	}
 
-	// A new schedule has had no chance to run before its first tick.
+	// A new schedule has had no chance to run before its first tick, j.Next. The grace period gives
+	// that run time to finish.
 	isNewSchedule := !j.HasSucceeded() && j.Failing() == "" && !j.Next.IsZero()
 	if isNewSchedule {
 		return j.Next.Add(grace)
@@ -169,7 +179,7 @@ func judge(j job.Job, now time.Time, within time.Duration) (status Status, text 
 // judgeLastSuccess returns the status that follows from a job's last success, and describes it.
 func judgeLastSuccess(j job.Job, now time.Time, within time.Duration) (Status, string) {
 	name := show.Text(j.Name)
-	late := now.After(deadline(j, within))
+	late := now.After(deadline(j, within)) // always true for a zero deadline
 	if !j.HasSucceeded() {
 		if late {
 			return Critical, fmt.Sprintf("%s has never succeeded", name)
@@ -184,7 +194,7 @@ func judgeLastSuccess(j job.Job, now time.Time, within time.Duration) (Status, s
 	switch {
 	case end.IsZero(): // only a numeric tick was recorded
 		return Unknown, fmt.Sprintf("%s last succeeded %s, at an unknown time", name, when)
-	case age < -keys.MaxAhead:
+	case age < -keys.MaxAhead: // more than the tolerated clock skew
 		return Unknown, fmt.Sprintf("%s last succeeded %s, which is in the future; check the clocks", name, when)
 	case late:
 		return Critical, fmt.Sprintf("%s is late: last succeeded %s ago, %s", name, show.Duration(age), when)

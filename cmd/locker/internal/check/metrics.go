@@ -14,7 +14,8 @@ import (
 var labelEscaper = strings.NewReplacer(`\`, `\\`, `"`, `\"`)
 
 // Metrics returns each job's deadline and the time of its last success, in the Prometheus text
-// format. A within of 0 selects the default limit. An unknown time is 0, so that an alert fires.
+// format. If within is 0, each job has its default limit. An unknown time is 0, so that an alert
+// fires.
 func Metrics(jobs []job.Job, now time.Time, within time.Duration) string {
 	var text strings.Builder
 
@@ -31,7 +32,7 @@ func Metrics(jobs []job.Job, now time.Time, within time.Duration) string {
 	// A user who may read only a job's tick can't tell when its run finished. Warn in a comment,
 	// because cron would mail standard error after every run.
 	for _, j := range jobs {
-		onlyTick := j.Denied >= keys.RecordKeys-1
+		onlyTick := j.Denied >= keys.RecordKeys-1 // all the record's keys but the first are denied
 		if onlyTick {
 			text.WriteString("# " + missingPermission(j) + "\n")
 		}

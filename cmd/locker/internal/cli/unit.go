@@ -24,7 +24,8 @@ const (
 	roundSeconds = 30
 )
 
-// Watch makes u track the last value of f, which may be nil.
+// Watch makes u track the last value of f, which may be nil. A bare number means seconds, so u
+// records one that may have been meant as hours, as in -within 26.
 func (u *MissingUnit) Watch(f *flag.Flag) {
 	if f == nil {
 		return
@@ -37,6 +38,7 @@ func (u *MissingUnit) Watch(f *flag.Flag) {
 		if err != nil {
 			return // not a bare number
 		}
+		// A large number, or a round one such as 60 or 300, is assumed to be meant as seconds.
 		mayMeanHours := n > 0 && n <= maxHours && n%roundSeconds != 0
 		if mayMeanHours {
 			*u = MissingUnit{name: f.Name, Hours: n}

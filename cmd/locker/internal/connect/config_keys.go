@@ -28,6 +28,7 @@ func checkKeys(assignments []assignment) error {
 		if a.value == "" {
 			continue // sets nothing, however it is spelled
 		}
+		// Some variables that locker doesn't use are not typos, such as ETCDCTL_API and TZ.
 		if !used[a.name] && !unusedKey.MatchString(a.name) {
 			unknown = append(unknown, fmt.Sprintf("line %d: unknown key %s", a.line, a.name))
 		}

@@ -42,6 +42,7 @@ func parseConfig(text string) (assignments []assignment, err error) {
 
 		// Any line may start with a byte order mark, because files get concatenated.
 		line = strings.TrimSpace(strings.TrimPrefix(line, "\ufeff"))
+		// Like a comment, "export NAME" without a value sets nothing.
 		if line == "" || line[0] == '#' || exportLine.MatchString(line) {
 			continue
 		}
@@ -72,6 +73,7 @@ func parseValue(text string) (value string, ok bool) {
 	}
 
 	// The text may end in a comment, which starts at the first # that follows a complete value.
+	// Limiting the number of attempts keeps the parsing time linear.
 	for _, bounds := range commentStart.FindAllStringIndex(text, maxComments) {
 		before := strings.TrimLeft(text[:bounds[0]], " \t")
 		comment := text[bounds[1]:]

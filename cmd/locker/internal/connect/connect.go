@@ -25,7 +25,7 @@ const ReadTTL = 0
 type Conn struct {
 	*Settings
 	Locks locker.Client
-	Etcd  *etcd.Client // the resilient client inside Locks, so every request survives one bad member
+	Etcd  *etcd.Client // the client inside Locks, so every request survives one bad member
 }
 
 // NewConn returns a [Conn] that wraps an existing client.
@@ -34,6 +34,7 @@ func (c *Settings) NewConn(locks locker.Client) *Conn {
 }
 
 // Connect opens a connection that lasts until ctx is done. The caller must close it before then.
+// ttl is the TTL of the lease for the locks that it acquires.
 func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error) {
 	// Build the configuration only once, because the files that it reads may be pipes.
 	if c.sharedConfig == nil {
@@ -87,7 +88,8 @@ func (c *Settings) clientConfig() (*clientv3.Config, error) {
 func (c *Settings) LoginTimeout() cli.Duration { return max(c.DialTimeout, c.Timeout) }
 
 // options returns the client options. With LOCKER_DEBUG=1, the client logs to standard error,
-// because standard output belongs to the command.
+// because standard output belongs to the command. Otherwise, with ReportMembers, it prints only the
+// records about single etcd members.
 func (c *Settings) options() []locker.Option {
 	options := []locker.Option{locker.WithTimeout(time.Duration(c.Timeout))}
 	if os.Getenv("LOCKER_DEBUG") == "1" {
@@ -106,6 +108,7 @@ func (c *Conn) Close() error { return c.Locks.Close() }
 // troubleshooting advice. It returns other errors unchanged.
 func (c *Settings) Explain(err error) error {
 	status := exit.StatusOf(err)
+	// A timeout that has no more specific exit status also means that etcd didn't respond.
 	onlyTimedOut := status == exit.Other && errors.Is(err, context.DeadlineExceeded)
 	if status != exit.Unreachable && !onlyTimedOut {
 		return err

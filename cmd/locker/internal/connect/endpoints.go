@@ -27,7 +27,7 @@ func (e *endpoints) Set(text string) error {
 	for item := range strings.SplitSeq(list, ",") {
 		endpoint, err := parseEndpoint(strings.TrimSpace(item))
 		if err != nil {
-			if strings.Contains(text, "@") { // err may quote a password
+			if strings.Contains(text, "@") { // as in USER:PASSWORD@HOST, which err may quote
 				return errCredentials
 			}
 			return err

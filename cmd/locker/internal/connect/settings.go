@@ -1,5 +1,8 @@
 // Package connect reads the connection settings from flags, the environment and the configuration
 // file, and connects to etcd.
+//
+// Those sources take precedence in that order. The flags and variables are etcdctl's, and the file
+// sets the same variables in NAME=VALUE lines. A flag counts as given once any source has set it.
 package connect
 
 import (
@@ -74,7 +77,8 @@ func (c *Settings) Flags() *flag.FlagSet {
 	flags.Var(&c.DialTimeout, "dial-timeout", "`time` to log in, if more is needed")
 	flags.Var(&c.Timeout, "command-timeout", "maximum `time` for each etcd request; 0 uses the default")
 
-	// Complete must not override a flag that has been set.
+	// Record which flags are set, so that Settings.Complete doesn't override them with values from
+	// the environment or the file.
 	flags.VisitAll(func(f *flag.Flag) {
 		cli.OnSet(f, func(string) { c.given[f.Name] = true })
 	})

@@ -1,4 +1,5 @@
-// Package exit maps errors to exit statuses and prints them.
+// Package exit maps errors to exit statuses and prints them. It also handles the signals that make
+// locker exit. "The command" is the program that `locker run` runs while it holds a lock.
 package exit
 
 import (

@@ -20,8 +20,9 @@ func Notify(c chan<- os.Signal, signals ...os.Signal) {
 }
 
 // DelaySignals gives the program time to clean up after SIGINT, SIGTERM or SIGHUP. The signal
-// closes interrupted, and then kills the program as usual once the program calls done or grace has
-// elapsed. If no signal arrived, done just restores the default handling.
+// closes the returned channel, and then kills the program as usual once the program calls the done
+// function or the grace period has elapsed. If no signal arrived, calling done just restores the
+// default handling.
 func DelaySignals(grace time.Duration) (interrupted <-chan struct{}, done func()) {
 	signals := make(chan os.Signal, 1)
 	Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)

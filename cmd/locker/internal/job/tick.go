@@ -1,5 +1,10 @@
 // Package job computes the ticks of `locker run -every` and -once, and describes job records. It
 // sends no requests.
+//
+// A job is a command that runs once per tick, on any host. A tick is the scheduled time that a run
+// is for. It can also be a number, which is stored as that many nanoseconds after the Unix epoch,
+// and so falls in 1970. A job's record is what etcd stores about its runs. In a record, a time that
+// is unknown or doesn't apply is zero.
 package job
 
 import (
@@ -30,8 +35,9 @@ func ShowTick(tick time.Time) string {
 	return tick.Local().Format(time.RFC3339)
 }
 
-// TickOf returns the start of the interval that contains now. The first interval of a day or week
-// starts at midnight plus from.
+// TickOf returns the start of the interval that contains now. The every argument is the length of
+// an interval. The from argument is how long after midnight the first interval of a day or week
+// starts.
 func TickOf(now time.Time, every, from time.Duration) time.Time {
 	// Short intervals follow UTC, because the local clock repeats an hour when daylight saving time
 	// ends.

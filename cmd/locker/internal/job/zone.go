@@ -43,7 +43,8 @@ func zoneOf(tz string) (*time.Location, error) {
 	if zone, err := time.LoadLocation(tz); err == nil {
 		return zone, nil
 	}
-	if strings.EqualFold(tz, "UTC") || strings.EqualFold(tz, "GMT") { // LoadLocation is case-sensitive
+	// LoadLocation is case-sensitive.
+	if strings.EqualFold(tz, "UTC") || strings.EqualFold(tz, "GMT") {
 		return time.UTC, nil
 	}
 	if zone, ok := zoneFromRule(tz); ok {

@@ -19,7 +19,7 @@ const (
 	// guard and once for the remaining processes.
 	killTimeout = 10 * time.Second
 
-	// A holder that takes no longer than minStuck is never late; see [wasSlowToStop].
+	// A holder that takes no longer than minStuck never counts as slow; see [wasSlowToStop].
 	minStuck = 7 * time.Second
 
 	// slack allows for the time to stop a command, and for etcd rounding a lease's TTL to seconds.
@@ -66,20 +66,22 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 		lifetimes, _ := tracker.Read(ctx, client, key, []int64{lease})
 		if current, known := lifetimes[lease]; known {
 			gone := current.Granted == 0
-			wasExpiring := last.Granted > 0 && last.Left == 0
+			wasExpiring := last.Granted > 0 && last.Left == 0 // under a second was left
 			switch {
 			case gone && wasExpiring:
 				// The lease expired, and the holder's own deadline comes before that.
 				return false
 
 			case gone:
-				// The lease wasn't seen to run out, so assume that the holder has revoked it.
+				// The lease wasn't seen to run out, so assume that the holder has revoked it. It
+				// still gets the usual time to stop working.
 				took := time.Since(began)
 				time.Sleep(stopGrace)
 				return wasSlowToStop(took, ttl, last)
 
 			case current.Renewed && checkDue:
 				// The holder reached etcd after its check was due, so assume that it has noticed.
+				// Give it time to stop working and revoke its lease.
 				slow := wasSlowToStop(time.Since(began), ttl, current)
 				time.Sleep(stopGrace)
 				granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
@@ -94,23 +96,27 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 	return false // after longestWait, even a partitioned holder has stopped
 }
 
-// wasSlowToStop reports whether a holder that kept its lease for this long after the overwrite was slow to
-// stop. last is the latest read of that lease.
+// wasSlowToStop reports whether a holder that kept its lease for this long after the overwrite was
+// slow to stop. last is the latest read of that lease, and last.Age is the time from the last
+// keepalive to that read.
 func wasSlowToStop(took, ttl time.Duration, last state.Lifetime) bool {
 	// A holder may need a whole interval to notice the loss, because a new holder doesn't watch its
-	// key yet and only checks it once per interval.
+	// key yet and only checks it once per interval. The slack covers stopping its command, and
+	// minStuck is the threshold for short TTLs.
 	interval := checkInterval(ttl)
 	if took > minStuck && took > interval+slack {
 		return true
 	}
 
-	// Checks and keepalives roughly coincide, so a check explains an earlier revocation that was
-	// close to a keepalive. After an election has reset the lease, that can't be ruled out.
+	// Key checks and keepalives roughly coincide, so a holder that stopped close to a keepalive may
+	// have only just noticed the loss. That can't be ruled out either if an election has reset the
+	// lease, which hides the time of the last keepalive.
 	nearKeepalive := last.Age < slack || last.Age > interval-slack
 	if last.Reset || nearKeepalive {
 		return false
 	}
 
-	// What remains is late only if it matches when `locker run` gives up on killing its processes.
+	// No key check was due, so the holder probably noticed the loss immediately, through its watch.
+	// It was slow if it took as long as `locker run` waits for processes that it cannot kill.
 	return took > killTimeout-pollInterval && took < killTimeout+slack
 }

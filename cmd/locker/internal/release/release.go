@@ -1,4 +1,12 @@
 // Package release force-releases a lock without letting two holders work at the same time.
+//
+// It overwrites the holder's key, and keeps the lock unavailable until the holder has noticed.
+// Every third of its TTL, a holder sends a keepalive and, separately, checks that it still has its
+// key: the key check. A `locker run` that has lost its key kills its command and then revokes its
+// lease.
+//
+// A holder's Token is the ModRevision of its key, or 0 if the key doesn't exist. The status
+// [exit.Denied] means that the key has changed since it was read, and so was left alone.
 package release
 
 import (
@@ -49,7 +57,8 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	}
 
 	// No one renews the temporary lease, so it covers the overwrite and the wait, whose last pause
-	// can overrun maxWait by a second.
+	// can overrun maxWait by a second. The tag in its ID tells other clients that no one is working
+	// under the lock.
 	tempTTL := maxWait + c.Etcd.Timeout + time.Second
 	tempLease, err := c.Etcd.GrantUnrenewed(requestLimit(c), tempTTL, keys.PlaceholderTag)
 	outOfSpace := errors.Is(err, rpctypes.ErrNoSpace)
@@ -200,8 +209,8 @@ func HolderChangedError(h state.Holder) error {
 	}
 }
 
-// Delete deletes a key without a lease, unless it has changed since it was read. It deletes the
-// keys in also along with it, if the user may.
+// Delete deletes a key without a lease, unless it has changed since it was read. It deletes
+// otherKeys along with it, if the user has permission.
 func Delete(c *connect.Conn, h state.Holder, otherKeys ...string) error {
 	ops := []*pb.RequestOp{keys.Delete(h.Name)}
 	for _, key := range otherKeys {
@@ -216,9 +225,9 @@ func Delete(c *connect.Conn, h state.Holder, otherKeys ...string) error {
 	return err
 }
 
-// JobRecord lets NAME/.once stand for a job's whole record. If tick is that key, JobRecord returns
-// the key that shows that the job exists, and the record's other keys. For any other key, JobRecord
-// returns tick unchanged.
+// JobRecord lets NAME/.once stand for a job's whole record. That key stores the job's last
+// completed tick. Given that key, JobRecord returns the key that shows that the job exists, and the
+// record's other keys. It returns any other key unchanged.
 func JobRecord(c *connect.Conn, tick state.Holder) (mainKey state.Holder, others []string, err error) {
 	name, _ := keys.JobOf(tick.Name)
 	if tick.Name != keys.Tick(name) {
@@ -237,8 +246,8 @@ func JobRecord(c *connect.Conn, tick state.Holder) (mainKey state.Holder, others
 		return tick, nil, nil // another program uses the key, or there is no such job
 	}
 
-	// A job that has only failed has no tick, so its status takes that place. The caller's read and
-	// this later one must agree on that.
+	// A job that has only failed has no tick, so its status key is the main key. The job may have
+	// changed since the caller's read, so both reads must have found no tick.
 	mainKey = tick
 	if tick.Token == 0 && j.Tick.IsZero() {
 		status := record.KVs[keys.Status(name)]
@@ -268,7 +277,8 @@ func Detached(c *connect.Conn, h state.Holder) error {
 	return c.Explain(err)
 }
 
-// changeIfUnmodified applies ops unless the holder has changed. The first one overwrites or deletes its key.
+// changeIfUnmodified applies ops unless the holder has changed. The first operation must overwrite
+// or delete the holder's key.
 func changeIfUnmodified(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) error {
 	result := c.Etcd.CommitAlone(requestLimit(c), &pb.TxnRequest{
 		Compare: keys.Written(h.Name, h.Token, h.Lease),
@@ -286,7 +296,7 @@ func changeIfUnmodified(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) e
 	var alreadyApplied bool
 	if put := ops[0].GetRequestPut(); put != nil {
 		current := keys.OrZero(keys.At(result.Value, 0))
-		alreadyApplied = current.Lease == put.Lease
+		alreadyApplied = current.Lease == put.Lease // only this release uses the temporary lease
 	} else {
 		// A deletion leaves no trace, so assume that an attempt without a response was applied. The
 		// holder is gone either way.

@@ -1,8 +1,17 @@
 // Package state reads locks, waiters, leases and jobs from etcd. It never writes.
 //
 // A read-write lock consists of a key for each client with readers, and of a door: the lock that a
-// writer holds, and that everyone who has to wait queues for. A job's record consists of its tick,
-// run and status keys, in that order. Package [keys] describes both.
+// writer holds, and that everyone who has to wait queues for. A semaphore is a set of locks, its
+// slots, that share one queue. Package [keys] describes these keys.
+//
+// A [Holder] describes one lock key and its queue. Its Token, the fencing token, is the key's
+// ModRevision, so a lower token means an earlier acquisition. A Token of 0 means that no one holds
+// the key, although clients may be waiting for it. A detached lock, such as one from
+// `locker acquire`, has a lease that no client keeps alive.
+//
+// A job's record consists of three keys without a lease, in this order: tick (the scheduled time of
+// the last completed run), run (the last success) and status (failures and the next tick). A user
+// may have permission for only the first one or two.
 package state
 
 import (
@@ -95,8 +104,10 @@ func AsShown(all []keys.Holder) (list []Holder) {
 	return list
 }
 
-// shownValue returns a lock's value, without the partition count if the lock is a Share replica.
+// shownValue returns a lock's value, without the partition count if the lock announces a replica:
+// one of the clients that divide partitions among themselves with Client.Share.
 func shownValue(h keys.Holder) string {
+	// Replicas hold slots of a semaphore whose name is the Share's name plus a fixed suffix.
 	share, isReplica := strings.CutSuffix(h.Semaphore, keys.Replicas(""))
 	if !isReplica {
 		return h.Value
@@ -143,7 +154,8 @@ func rwHolders(name string, all []keys.Holder) (list []Holder) {
 }
 
 // shownDoor converts a read-write lock's door for display. The result's Mode is Writing if a writer
-// holds the lock, and empty otherwise. firstReader is the lowest token among the lock's readers.
+// holds the lock, and empty otherwise. firstReaderToken is the lowest token among the lock's
+// readers, or math.MaxInt64 if there are none.
 func shownDoor(door keys.Holder, firstReaderToken int64) keys.Holder {
 	mode, value := ModeOf(door.Value)
 	writerHolds := mode == Writing && door.Token < firstReaderToken

@@ -62,7 +62,8 @@ func Jobs(ctx context.Context, c *connect.Conn, names ...string) ([]job.Job, err
 // readPermitted reads as much of a job's record as the user may, after etcd has denied a read of
 // batchSize whole records that included this one.
 func readPermitted(ctx context.Context, c *connect.Conn, name string, batchSize int) (job.Job, error) {
-	// Starting with two keys costs one denial per job, whichever permissions are missing.
+	// The user may read one, two or all three keys. Starting in the middle costs at most one more
+	// denied request, whichever it is.
 	partial, err := readJob(ctx, c, tickAndRun, name)
 	if exit.StatusOf(err) == exit.NoPermission {
 		return readJob(ctx, c, tickOnly, name)

@@ -19,7 +19,8 @@ type Keyspace struct {
 	KVs map[string]*mvccpb.KeyValue
 }
 
-// Read returns the keys of the selected locks and jobs, including the [Keyspace.Blockers].
+// Read returns the keys of the selected locks and jobs, including keys without a lease that block a
+// lock; see [Keyspace.Blockers].
 func Read(ctx context.Context, c *connect.Conn, s Selection) (Keyspace, error) {
 	kvs, err := c.Etcd.Scan(ctx, s.Prefix, s.Need)
 	k := Keyspace{Selection: s, KVs: make(map[string]*mvccpb.KeyValue, len(kvs))}
@@ -99,7 +100,8 @@ func (k Keyspace) Holders() []Holder {
 	if k.pattern == nil {
 		return holders
 	}
-	// A pattern such as *door matches a read-write lock's key, but not the name that is shown.
+	// A pattern such as *door matches a read-write lock's key, NAME/.rw/door, but not the name that
+	// is shown.
 	return slices.DeleteFunc(holders, func(h Holder) bool { return !k.selects(h.Label()) })
 }
 

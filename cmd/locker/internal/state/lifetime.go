@@ -80,6 +80,7 @@ type sample struct {
 
 // Read returns the lifetimes of leases, omitting those that etcd doesn't report in time. It ends
 // with a linearizable read of key, which reveals any election, and returns the error of that read.
+// Any key that the user may read will do.
 func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids []int64) (map[int64]Lifetime, error) {
 	termBefore := client.Term()
 	samples := readSamples(ctx, client, ids)
@@ -89,6 +90,8 @@ func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids
 	}
 	termAfter := client.Term()
 
+	// A new etcd leader resets every lease, which looks like a keepalive. To tell the two apart,
+	// record when the Raft term changed, and which term the samples belong to.
 	lastTerm := t.term
 	if lastTerm == 0 { // this is the first read
 		lastTerm = termBefore
@@ -100,7 +103,7 @@ func (t *Tracker) Read(ctx context.Context, client *etcd.Client, key string, ids
 
 	sampleTerm := termAfter
 	if termAfter != termBefore {
-		sampleTerm = 0 // the samples may come from either leader
+		sampleTerm = 0 // unknown: the samples may come from either leader
 	}
 
 	lifetimes := make(map[int64]Lifetime, len(ids))
@@ -132,13 +135,18 @@ func readSamples(ctx context.Context, client *etcd.Client, ids []int64) []sample
 }
 
 // next returns the history updated with a sample from the given Raft term, which is 0 if unknown.
-// elected is when the last election was noticed.
+// elected is when the last election was noticed. h is zero on a lease's first read.
+//
+// Both a keepalive and an election postpone a lease's expiry. In the result, Renewed means that a
+// keepalive was seen since the last election, and Reset that an election may have postponed the
+// expiry, with no keepalive seen since. Age is a lower bound on the time since the last keepalive,
+// and the expires field is an upper bound on the expiry.
 func (h history) next(s sample, term uint64, elected time.Time) history {
 	if s.granted == 0 {
 		return history{} // the lease no longer exists
 	}
 
-	maxLeft := s.left + ttlRounding
+	maxLeft := s.left + ttlRounding // etcd rounds down to seconds
 	minAge := max(0, s.granted-maxLeft)
 	updated := history{
 		Lifetime: Lifetime{Granted: s.granted, Left: s.left, Age: minAge},

@@ -30,15 +30,15 @@ func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
 	if shown := AsShown(found)[0]; shown.Token != 0 {
 		return shown, nil
 	}
-	// The lock is free, or a reader is passing through the door. AsShown lists that reader as a
-	// waiter, so return the key as it is stored.
+	// The lock is free, or it is a door whose holder is a reader on its way in. AsShown would list
+	// that reader as a waiter and hide its token, so return the key as it is stored.
 	return Holder{Holder: found[0]}, nil
 }
 
 // HoldersOf returns the holders and waiters of a lock, a semaphore or a read-write lock, at one
-// revision. queue is the name of their queue; see [keys.WaitOf]. If the user may not read these
-// keys, the result is empty rather than an error, because that user may still use other kinds of
-// locks.
+// revision. queue is the name of their queue: the lock's name, the semaphore's [keys.SlotQueue] or
+// the read-write lock's door. If the user may not read these keys, the result is empty rather than
+// an error, because that user may still use other kinds of locks.
 func HoldersOf(
 	ctx context.Context, c *connect.Conn, queue string,
 ) (holders []Holder, waiters []keys.Waiter, err error) {

@@ -39,8 +39,9 @@ func Similar(c *connect.Conn, name string) string {
 	return "; similar names: " + strings.Join(found, ", ")
 }
 
-// namesContaining returns the locks and jobs whose names, in lowercase, contain part. The names are
-// quoted for a shell. It ignores errors, because the result is only a hint.
+// namesContaining returns the locks and jobs whose names, in lowercase, contain the given
+// substring. The names are quoted for a shell. It ignores errors, because the result is only a
+// hint.
 func namesContaining(c *connect.Conn, part string) (names []string) {
 	ctx, cancel := context.WithTimeout(context.Background(), c.Etcd.Timeout)
 	defer cancel()
@@ -54,7 +55,7 @@ func namesContaining(c *connect.Conn, part string) (names []string) {
 		case isJob:
 			return etcd.Always // a job's keys have no lease
 		}
-		return etcd.IfLeased
+		return etcd.IfLeased // without a lease, it is another application's data
 	})
 
 	seen := map[string]bool{} // a lock or a job may have several keys, which need not be adjacent
