@@ -21,9 +21,9 @@ const (
 	// readmitAfter is how many timely responses in a row a bad member needs to be used again.
 	readmitAfter = 3
 
-	// directAfter is how many more responses in a row from one member show that a route is no proxy
+	// notProxyAfter is how many more responses in a row from one member show that a route is no proxy
 	// after all. A proxy that picks one of two members at random does that one time in 4,096.
-	directAfter = 12
+	notProxyAfter = 12
 )
 
 // A health is what the client knows about one [Route].
@@ -32,11 +32,11 @@ type health struct {
 	state   connectivity.State
 	retired bool // the route has been replaced, or its endpoint removed
 
-	pending     int           // probes in flight
-	silentSince time.Time     // when the oldest round without a response began, or zero
-	overtakenAt time.Time     // when another member responded to that or a later round, or zero
-	tolerance   time.Duration // counted from overtakenAt
-	latest      response      // the most recent response to a probe
+	pendingProbes int           // probes in flight
+	silentSince   time.Time     // when the oldest round without a response began, or zero
+	overtakenAt   time.Time     // when another member responded to that or a later round, or zero
+	tolerance     time.Duration // counted from overtakenAt
+	lastResponse  response      // the most recent response to a probe
 
 	rejection  error     // from a learner or a proxy; nil after a response or a reconnection
 	rejectedAt time.Time // when a probe got that error
@@ -44,10 +44,10 @@ type health struct {
 	strikes  int       // how many timely responses the member needs to be used again
 	badSince time.Time // when strikes became positive
 
-	proxy        bool      // different members have recently responded on one connection
-	member       uint64    // the member that last responded on the current connection, or 0
-	repeats      int       // how many times in a row it has responded again
-	partialSince time.Time // since when only some of the probes have had a response, or zero
+	proxy            bool      // different members have recently responded on one connection
+	member           uint64    // the member that last responded on the current connection, or 0
+	sameMemberStreak int       // how many times in a row it has responded again
+	partialSince     time.Time // since when only some of the probes have had a response, or zero
 }
 
 // A response is the outcome of a successful probe.
@@ -96,7 +96,7 @@ func (h *health) lateBy(now time.Time) time.Duration {
 }
 
 // quick reports whether the most recent response took little more than a network round trip.
-func (h *health) quick() bool { return h.latest.took() < h.quickLatency() }
+func (h *health) quick() bool { return h.lastResponse.took() < h.quickLatency() }
 
 // respondsPartially reports whether some of the route's probes have had a response while others are
 // still waiting.
@@ -117,7 +117,7 @@ func (h *health) bad(now time.Time) bool {
 
 // afterProbesSent returns the health after the route has been sent n probes.
 func (h health) afterProbesSent(n int, now time.Time) health {
-	h.pending += n
+	h.pendingProbes += n
 	if h.silentSince.IsZero() && n > 0 {
 		h.silentSince = now
 	}
@@ -127,8 +127,8 @@ func (h health) afterProbesSent(n int, now time.Time) health {
 // afterProbeEnd returns the health after one of the route's probes has ended, with or without a
 // response.
 func (h health) afterProbeEnd() health {
-	h.pending--
-	if h.pending == 0 {
+	h.pendingProbes--
+	if h.pendingProbes == 0 {
 		h.partialSince = time.Time{}
 	}
 	return h
@@ -139,18 +139,18 @@ func (h health) afterProbeResponse(resp response) health {
 	h = h.afterMember(resp.Member)
 	h.rejection = nil
 
-	othersPending := h.pending > 1 // this probe still counts too
+	othersPending := h.pendingProbes > 1 // this probe still counts too
 	if othersPending && h.partialSince.IsZero() {
 		h.partialSince = resp.arrived
 	}
 
-	if !resp.sent.After(h.latest.sent) && h.silentSince.IsZero() {
+	if !resp.sent.After(h.lastResponse.sent) && h.silentSince.IsZero() {
 		return h // only the first response to a round is judged
 	}
 
 	h = h.withStrikesFor(resp)
 	h.speed = h.speed.afterProbe(resp.took())
-	h.latest = resp
+	h.lastResponse = resp
 	h.silentSince = time.Time{}
 	h.overtakenAt = time.Time{}
 	return h
@@ -203,10 +203,10 @@ func (h health) afterMember(id uint64) health {
 
 	if h.member != 0 && id != h.member {
 		h.proxy = true
-		h.repeats = 0
+		h.sameMemberStreak = 0
 	} else {
-		h.repeats++
-		h.proxy = h.proxy && h.repeats < directAfter
+		h.sameMemberStreak++
+		h.proxy = h.proxy && h.sameMemberStreak < notProxyAfter
 	}
 	h.member = id
 	return h

@@ -32,13 +32,13 @@ func delayFor(latency time.Duration) time.Duration { return max(minDelay, delayR
 
 // A responseTracker records how quickly and how recently any member has responded.
 type responseTracker struct {
-	mu           sync.Mutex    // guards the fields below
-	latency      time.Duration // moving average
-	minLatency   time.Duration // lowest recent latency, which approximates the network round trip
-	lastResponse time.Time     // zero until the first response
-	lastProbe    time.Time     // when a probe last got a response
-	lastLogin    time.Time     // when the most recent login began
-	lastErr      error         // most recent transient error; nil if etcd has responded since
+	mu                sync.Mutex    // guards the fields below
+	latency           time.Duration // moving average
+	minLatency        time.Duration // lowest recent latency, which approximates the network round trip
+	lastResponse      time.Time     // zero until the first response
+	lastProbeResponse time.Time     // when a probe last got a response
+	lastLoginStart    time.Time     // when the most recent login began
+	lastErr           error         // most recent transient error; nil if etcd has responded since
 }
 
 // Responded records that etcd has just responded.
@@ -54,14 +54,14 @@ func (r *responseTracker) Responded() {
 func (r *responseTracker) probed() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.lastProbe = time.Now()
+	r.lastProbeResponse = time.Now()
 }
 
 // BeginLogin records that requests will now have to wait for a login.
 func (r *responseTracker) BeginLogin() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.lastLogin = time.Now()
+	r.lastLoginStart = time.Now()
 }
 
 // Failed records a transient error for [Set.LastErr].
@@ -114,10 +114,10 @@ func (r *responseTracker) Unresponsive(since time.Time) bool {
 	silence := min(time.Since(since), time.Since(r.lastResponse))
 
 	// After a probe's response, the client sends nothing while it waits for the other members.
-	silence = min(silence, time.Since(r.lastProbe)-minTolerance)
+	silence = min(silence, time.Since(r.lastProbeResponse)-minTolerance)
 
 	// Even a healthy cluster takes a while to check a password.
-	silence = min(silence, time.Since(r.lastLogin)-loginTime)
+	silence = min(silence, time.Since(r.lastLoginStart)-loginTime)
 
 	// The moving average starts out too low, so the lowest recent latency serves as a floor.
 	usual := max(r.latency, r.minLatency)
@@ -137,7 +137,7 @@ func (r *responseTracker) cautiousDelay() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	onlyLoggedIn := r.latency == 0 && !r.lastLogin.IsZero() // a login's latency isn't recorded
+	onlyLoggedIn := r.latency == 0 && !r.lastLoginStart.IsZero() // a login's latency isn't recorded
 	if r.lastResponse.IsZero() || onlyLoggedIn {
 		return unknownLatency
 	}
@@ -154,7 +154,7 @@ func (r *responseTracker) hasResponded() bool {
 func (r *responseTracker) HasHeard() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return !r.lastResponse.IsZero() || !r.lastProbe.IsZero()
+	return !r.lastResponse.IsZero() || !r.lastProbeResponse.IsZero()
 }
 
 // Pipeline estimates how many etcd commits fit into one network round trip.

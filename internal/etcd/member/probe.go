@@ -37,8 +37,8 @@ func (s *Set) sendRound(limit time.Duration) (wait time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	gap := gap(s.first, delay, now)
-	if remaining := s.first.arrived.Add(gap).Sub(now); remaining > 0 {
+	gap := gap(s.firstResponse, delay, now)
+	if remaining := s.firstResponse.arrived.Add(gap).Sub(now); remaining > 0 {
 		return remaining
 	}
 
@@ -54,8 +54,8 @@ func (s *Set) sendRound(limit time.Duration) (wait time.Duration) {
 	}
 
 	sentProbes := s.lastRound.Equal(now)
-	if sentProbes && !s.stalling {
-		s.stalling = s.config.Tasks.Go(func() { s.awaitStall(now, stall(limit, gap)) })
+	if sentProbes && !s.awaitingStall {
+		s.awaitingStall = s.config.Tasks.Go(func() { s.awaitStall(now, stall(limit, gap)) })
 	}
 	return 0
 }
@@ -94,8 +94,8 @@ func (s *Set) recordLocked(route *Route, resp response, delay time.Duration) {
 	}
 
 	s.electedAt = later(s.electedAt, resp.electedAt)
-	if resp.sent.After(s.first.sent) { // the first response to a newer round
-		s.first = resp
+	if resp.sent.After(s.firstResponse.sent) { // the first response to a newer round
+		s.firstResponse = resp
 	}
 }
 
@@ -146,8 +146,8 @@ func (s *Set) ProbesAreQuick() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	recent := time.Since(s.first.arrived) < staleAfter
-	return recent && s.first.took() < maxQuickProbe
+	recent := time.Since(s.firstResponse.arrived) < staleAfter
+	return recent && s.firstResponse.took() < maxQuickProbe
 }
 
 // patrol periodically follows changes of the endpoints, logs which members the client avoids, and
@@ -160,16 +160,16 @@ func (s *Set) patrol() {
 		}
 
 		s.syncRoutes() // an error leaves the routes as they are
-		recheck := s.review(time.Now())
+		recheck := s.reviewRoutes(time.Now())
 		if recheck {
 			s.sendRound(defaultLimit)
 		}
 	}
 }
 
-// review logs the members that the client has begun or ceased to avoid, tries spare connections to
+// reviewRoutes logs the members that the client has begun or ceased to avoid, tries spare connections to
 // them, and reports whether it is time to probe them.
-func (s *Set) review(now time.Time) (recheck bool) {
+func (s *Set) reviewRoutes(now time.Time) (recheck bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -223,7 +223,7 @@ func (s *Set) Drain(ctx context.Context) {
 	ctx, cancel := context.WithDeadline(ctx, s.probesExpectedBy())
 	defer cancel()
 
-	isProbing := func(route *Route) bool { return route.pending > 0 }
+	isProbing := func(route *Route) bool { return route.pendingProbes > 0 }
 	s.await(ctx, func() bool { return !slices.ContainsFunc(s.routes, isProbing) })
 }
 
@@ -236,7 +236,7 @@ func (s *Set) probesExpectedBy() time.Time {
 
 	var last time.Time
 	for _, route := range s.routes {
-		if route.pending > 0 {
+		if route.pendingProbes > 0 {
 			waitingSince := later(route.silentSince, route.partialSince)
 			expected := max(throttlePeriod, delay, route.travelTime())
 			last = later(last, waitingSince.Add(expected))

@@ -54,7 +54,7 @@ func gap(first response, delay time.Duration, now time.Time) time.Duration {
 // route.
 func (h *health) probesDue(onlyRoute bool, best rank) int {
 	switch {
-	case h.pending > 0 && !h.silentSince.IsZero():
+	case h.pendingProbes > 0 && !h.silentSince.IsZero():
 		return 0 // an earlier probe is still waiting, and will show when the member responds
 	case h.rank() >= connecting && best < connecting:
 		return 0 // the route isn't connected, and messages can take one that is
@@ -81,7 +81,7 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 	switch h.rank() {
 	case healthy:
 		// A member that was down when the others were measured would otherwise stay unused.
-		return h.latency == 0 && h.bypassed > 0
+		return h.latency == 0 && h.bypassedFor > 0
 	case recovering, silent:
 		return now.Sub(lastRound) >= h.recheckInterval(lastRound)
 	default:

@@ -66,8 +66,8 @@ func (s *scene) probe(sent, took time.Duration, routes ...int) {
 func (s *scene) resendAt() time.Duration {
 	own := s.routes[0]
 	v := evidence{
-		own: own.health, hasBetterRoute: s.bestRankLocked() < own.rank(), onlyRoute: len(s.routes) == 1, first: s.first, electedAt: s.electedAt,
-		delay: s.delay, overdue: overdue(s.message, own.minLatency, s.delay), termWhenSent: s.term, term: max(s.term, s.first.Term),
+		route: own.health, hasBetterRoute: s.bestRankLocked() < own.rank(), onlyRoute: len(s.routes) == 1, firstResponse: s.firstResponse, electedAt: s.electedAt,
+		delay: s.delay, overdue: overdue(s.message, own.minLatency, s.delay), termWhenSent: s.term, term: max(s.term, s.firstResponse.Term),
 	}
 	if resendAt, _ := v.resendAt(s.message); !resendAt.IsZero() {
 		return resendAt.Sub(start)

@@ -62,11 +62,11 @@ type Set struct {
 	changed chan struct{} // closed and replaced when a route's health changes
 	routes  []*Route      // never empty, and in random order
 
-	first      response  // as in evidence
-	electedAt  time.Time // as in evidence
-	lastRound  time.Time // when probes were last sent
-	stalling   bool      // [Set.awaitStall] is running
-	redialedAt time.Time // when [Set.Redial] last took effect
+	firstResponse response  // as in evidence
+	electedAt     time.Time // as in evidence
+	lastRound     time.Time // when probes were last sent
+	awaitingStall bool      // [Set.awaitStall] is running
+	redialedAt    time.Time // when [Set.Redial] last took effect
 }
 
 // NewSet returns a Set that has no routes until [Set.Start] is called.
@@ -163,9 +163,9 @@ func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}
 // markPickedLocked records that a message takes the given route and bypasses the others.
 func (s *Set) markPickedLocked(picked *Route, now time.Time) {
 	for _, route := range s.routes {
-		route.bypassed += picked.latency
+		route.bypassedFor += picked.latency
 	}
-	picked.bypassed = 0
+	picked.bypassedFor = 0
 	picked.usedAt = now
 }
 

@@ -29,12 +29,12 @@ func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 			wait = min(wait, stall/2)
 		}
 		s.Redial()
-		s.tryAgain(number, wait)
+		s.takeTurn(number, wait)
 	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.stalling = false
+	s.awaitingStall = false
 }
 
 // awaitResponse blocks until any member has responded to a probe since the given time, or the Set's
@@ -43,13 +43,13 @@ func (s *Set) awaitResponse(since time.Time, timeout time.Duration) bool {
 	ctx, cancel := context.WithTimeout(s.config.Life, timeout)
 	defer cancel()
 
-	responded := s.await(ctx, func() bool { return !s.first.arrived.Before(since) })
+	responded := s.await(ctx, func() bool { return !s.firstResponse.arrived.Before(since) })
 	return responded || s.config.Life.Err() != nil
 }
 
-// tryAgain takes the [turn] with the given number and length. It probes one of the silent routes
+// takeTurn takes the [turn] with the given number and length. It probes one of the silent routes
 // again, over a spare connection if that may help.
-func (s *Set) tryAgain(number int, length time.Duration) {
+func (s *Set) takeTurn(number int, length time.Duration) {
 	newClient := !s.hasResponded()
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -32,18 +32,18 @@ const (
 	// A member forgets an auth token that it doesn't see for a while, by default authTokenTTL, and
 	// a failover would then cause a burst of logins. So a near member gets a request once it has
 	// been unused for remindNear, and a distant one gets a probe after remindFar.
-	authTokenTTL = 5 * time.Minute
-	remindNear   = 5 * time.Second
-	remindFar    = time.Minute
+	authTokenTTL    = 5 * time.Minute
+	remindNearAfter = 5 * time.Second
+	remindFarAfter  = time.Minute
 )
 
 // A speed is how quickly a route has responded to the client's own requests. Preferring the fastest
 // route finds the nearest member or, at equal distances, the etcd leader, without asking for it.
 type speed struct {
-	latency    time.Duration // moving average; 0 until the first response
-	minLatency time.Duration // the lowest latency seen; 0 until the first response
-	usedAt     time.Time     // when the route was last picked, or the client last logged in
-	bypassed   time.Duration // the time that requests have spent elsewhere since it was picked
+	latency     time.Duration // moving average; 0 until the first response
+	minLatency  time.Duration // the lowest latency seen; 0 until the first response
+	usedAt      time.Time     // when the route was last picked, or the client last logged in
+	bypassedFor time.Duration // the time that requests have spent elsewhere since it was picked
 }
 
 // afterRequest returns the speed after a request has taken the given time. The average moves
@@ -108,7 +108,7 @@ func (s speed) distant(than time.Duration) bool { return s.minLatency > outlierR
 // that grow while the route isn't used, so that the client measures it again.
 func (s speed) cost(now time.Time) time.Duration {
 	latency := cmp.Or(s.latency, unknownLatency)
-	exploration := s.bypassed / explorationRatio
+	exploration := s.bypassedFor / explorationRatio
 
 	// Whatever the latency exceeds the route's best by fades linearly.
 	excess := s.latency - s.minLatency
@@ -134,14 +134,14 @@ func (h *health) reminderDue(fastest time.Duration, now time.Time) reminder {
 		return noReminder // the member is avoided, or has never responded
 	}
 
-	unused := now.Sub(later(h.usedAt, h.latest.sent))
+	unused := now.Sub(later(h.usedAt, h.lastResponse.sent))
 	isNear := h.minLatency <= fastest+jitter
 	switch {
-	case isNear && unused >= remindNear:
+	case isNear && unused >= remindNearAfter:
 		return remindByRequest // costs the caller almost nothing
 	case unused >= authTokenTTL:
 		return noReminder // it has probably forgotten the auth token already
-	case unused >= remindFar && h.pending == 0:
+	case unused >= remindFarAfter && h.pendingProbes == 0:
 		return remindByProbe
 	default:
 		return noReminder

@@ -94,7 +94,7 @@ func (h *health) spareDue(now time.Time) bool {
 // stillNeedsSpare reports whether the route is in use, and has not responded since its spare was
 // opened.
 func (h *health) stillNeedsSpare(openedAt time.Time) bool {
-	return !h.retired && h.latest.arrived.Before(openedAt)
+	return !h.retired && h.lastResponse.arrived.Before(openedAt)
 }
 
 // spareLead returns how long before its route a spare must respond to replace it. If both were

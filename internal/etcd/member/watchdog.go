@@ -152,10 +152,10 @@ func (w *Watchdog) evidence() (evidence, <-chan struct{}) {
 
 	route := w.message.Route
 	return evidence{
-		own:            route.health,
+		route:          route.health,
 		hasBetterRoute: s.bestRankLocked() < route.rank(),
 		onlyRoute:      len(s.routes) == 1,
-		first:          s.first,
+		firstResponse:  s.firstResponse,
 		electedAt:      s.electedAt,
 		delay:          delay,
 		overdue:        w.Overdue,
