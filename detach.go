@@ -60,7 +60,8 @@ func (r Report) Detach(ctx context.Context, ttl time.Duration) (token int64, err
 	began := time.Now()
 	token, err = c.core.Detach(ctx, hold, ttl)
 
-	// Detaching cancels the context of a callback, which must not show up in the error.
+	// Detaching cancels the context of a callback, which must not show up in the error. Explain the
+	// error with a context that ignores that cancellation.
 	ctx, cancel := protocol.DespiteDetach(ctx)
 	defer cancel()
 	err = Client{client: c}.explainDeadline(ctx, began, err)

@@ -158,20 +158,23 @@ type observer struct {
 	prefix string
 }
 
-// newObserver returns nil if there is no callback.
+// newObserver returns an observer that calls the callback on a separate goroutine, or nil if there
+// is no callback. ctx is the etcd client's context, through which package lockertest waits for that
+// goroutine. The prefix is stripped from keys to get lock names.
 func newObserver(ctx context.Context, callback *func(Event), prefix string) *observer {
 	if callback == nil || *callback == nil {
 		return nil
 	}
 
 	deliver := func(e Event, missed int) {
-		e.Missed = missed
+		e.Missed = missed // events dropped because the callback was too slow
 		(*callback)(e)
 	}
 	return &observer{feed: syncutil.NewFeed(ctx, deliver), prefix: prefix}
 }
 
-// changed reports that a lock was acquired (if cause is nil), released or lost.
+// changed reports that a lock was acquired (if cause is nil), released or lost. elapsed is the time
+// spent waiting for it in the first case, and holding it in the others.
 func (o *observer) changed(h *holds.Hold, elapsed time.Duration, cause error) {
 	name, slot := nameOf(h, o.prefix)
 	e := Event{Kind: Acquired, Name: name, Slot: slot, Token: h.Token, Elapsed: elapsed}
@@ -200,10 +203,11 @@ func (o *observer) missed() int64 {
 	return o.feed.Missed()
 }
 
-// newLogger returns a client's internal logger, which forwards records to log. If log is nil,
-// records go to standard output when LOCKER_DEBUG=1 and are discarded otherwise. Records must never
-// contain lock values or credentials. prefix is stripped from the keys that internal packages log,
-// and ctx is the etcd client's context.
+// newLogger returns a client's internal logger, which forwards records to the given one. If that is
+// nil, records go to standard output when LOCKER_DEBUG=1 and are discarded otherwise. Records must
+// never contain lock values or credentials. prefix is stripped from the keys that internal packages
+// log, and ctx is the etcd client's context, through which package lockertest waits for pending
+// records.
 func newLogger(ctx context.Context, log *slog.Logger, prefix string) *slog.Logger {
 	switch {
 	case log != nil:

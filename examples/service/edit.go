@@ -24,8 +24,8 @@ var (
 )
 
 // beginEdit locks an order for a user and responds with the lock's token. The lock is detached, so
-// it survives this replica and any replica can extend or release it. It is the same lock that ship
-// acquires, so an order can't be shipped while someone is editing it.
+// it survives this replica and any replica can extend or release it. It is the same lock that
+// shop.ship acquires, so an order can't be shipped while someone is editing it.
 func (s *shop) beginEdit(w http.ResponseWriter, r *http.Request) {
 	user := r.Header.Get(userHeader)
 	if user == "" {

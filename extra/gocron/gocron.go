@@ -86,7 +86,7 @@ func (l *leader) Lock(ctx context.Context, _ string) (gocron.Lock, error) {
 	}
 
 	// Keep leading between the job's runs, so that no other replica repeats a tick. The Done
-	// channel identifies the job.
+	// channel identifies the job. The leader resigns when l.reasons becomes empty.
 	job := ctx.Done()
 	if !l.reasons[job] {
 		l.reasons[job] = true

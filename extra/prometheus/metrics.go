@@ -57,7 +57,9 @@ func New(client string, labelOf func(lock string) string) *Metrics {
 	}
 	if labelOf == nil {
 		m.labelOf = func(string) string { return "" }
-		m.initCounters("") // the only label is known before its first event
+
+		// The only label is already known, so start its counters at 0, as increase() needs.
+		m.initCounters("")
 	}
 	return m
 }
@@ -93,7 +95,7 @@ func labelValue(text string) string {
 // Observe records a lock event. Pass it to [locker.WithObserver].
 func (m *Metrics) Observe(e locker.Event) {
 	lock := labelValue(m.labelOf(e.Name))
-	m.initCounters(lock)
+	m.initCounters(lock) // increase() misses the first event of a counter that starts at 1
 	m.events.WithLabelValues(lock, e.Kind.String()).Inc()
 
 	switch e.Kind {

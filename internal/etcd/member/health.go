@@ -21,8 +21,8 @@ const (
 	// readmitAfter is how many timely responses in a row a bad member needs to be used again.
 	readmitAfter = 3
 
-	// notProxyAfter is how many more responses in a row from one member show that a route is no proxy
-	// after all. A proxy that picks one of two members at random does that one time in 4,096.
+	// notProxyAfter is how many more responses in a row from one member show that a route is no
+	// proxy after all. A proxy that picks one of two members at random does that one time in 4,096.
 	notProxyAfter = 12
 )
 
@@ -161,7 +161,7 @@ func (h health) afterProbeResponse(resp response) health {
 func (h health) withStrikesFor(resp response) health {
 	late := h.lateBy(resp.arrived)
 	switch {
-	case late < 0:
+	case late < 0: // in time
 		h.strikes = max(0, h.strikes-1)
 
 	case resp.sent.After(h.silentSince) && resp.took() < h.quickLatency():
@@ -175,7 +175,7 @@ func (h health) withStrikesFor(resp response) health {
 		h.strikes = 1
 		h.badSince = resp.arrived
 
-	default:
+	default: // very late
 		h.strikes = readmitAfter
 		h.badSince = h.overtakenAt
 	}
@@ -205,6 +205,7 @@ func (h health) afterMember(id uint64) health {
 		h.proxy = true
 		h.sameMemberStreak = 0
 	} else {
+		// A proxy would hardly pick the same member many times in a row.
 		h.sameMemberStreak++
 		h.proxy = h.proxy && h.sameMemberStreak < notProxyAfter
 	}

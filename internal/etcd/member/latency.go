@@ -34,7 +34,7 @@ func delayFor(latency time.Duration) time.Duration { return max(minDelay, delayR
 type responseTracker struct {
 	mu                sync.Mutex    // guards the fields below
 	latency           time.Duration // moving average
-	minLatency        time.Duration // lowest recent latency, which approximates the network round trip
+	minLatency        time.Duration // lowest recent latency; about one network round trip
 	lastResponse      time.Time     // zero until the first response
 	lastProbeResponse time.Time     // when a probe last got a response
 	lastLoginStart    time.Time     // when the most recent login began
@@ -77,9 +77,10 @@ func (r *responseTracker) Learn(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
+	// The cap keeps a request that waited out an election from inflating the average.
 	sample := min(took, maxSampleRatio*delay)
 	if r.latency == 0 {
-		r.latency = sample / firstSmoothing
+		r.latency = sample / firstSmoothing // weighs more, so that the delay exceeds this sample
 	} else {
 		r.latency += (sample - r.latency) / clusterSmoothing
 	}
@@ -87,6 +88,7 @@ func (r *responseTracker) Learn(took, delay time.Duration) {
 	if r.minLatency == 0 || took < r.minLatency {
 		r.minLatency = took
 	} else {
+		// Drift upward, in case the network has become slower.
 		r.minLatency += (took - r.minLatency) / driftSmoothing
 	}
 }
@@ -132,7 +134,7 @@ func (r *responseTracker) Delay() time.Duration {
 	return delayFor(r.latency)
 }
 
-// cautiousDelay is like [Set.Delay], but allows for any distance until a request has succeeded.
+// cautiousDelay is like [Set.Delay], but assumes a distant cluster until a request has succeeded.
 func (r *responseTracker) cautiousDelay() time.Duration {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -46,13 +46,15 @@ func (s *Set) sendRound(limit time.Duration) (wait time.Duration) {
 	best := s.bestRankLocked()
 	for _, route := range s.routes {
 		if route.justRejected(now) {
-			continue
+			continue // a rejection is immediate, so repeated rounds would flood the route
 		}
 		for range route.probesDue(onlyRoute, best) {
 			s.startProbeLocked(route, now, awaitLeader)
 		}
 	}
 
+	// Each probe sets s.lastRound. If any were sent, one goroutine waits for a response, and opens
+	// spare connections if there is none. Tasks.Go returns false during a shutdown.
 	sentProbes := s.lastRound.Equal(now)
 	if sentProbes && !s.awaitingStall {
 		s.awaitingStall = s.config.Tasks.Go(func() { s.awaitStall(now, stall(limit, gap)) })
@@ -107,10 +109,12 @@ func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, mode prob
 	for attempt := 1; ctx.Err() == nil; attempt++ {
 		attemptCtx := ctx
 		if mode == checkLeader && attempt == 1 {
+			// Without an etcd leader, this attempt fails and reveals the cause. The others wait
+			// inside etcd, and return as soon as the election is over.
 			attemptCtx = clientv3.WithRequireLeader(ctx)
 		}
 
-		s.Sent()
+		s.Sent() // for Stats
 		reply, err := s.config.Probe(attemptCtx, route)
 		err = failure.Error(err)
 		if failure.WrongEndpoint(err) {
@@ -130,7 +134,7 @@ func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, mode prob
 
 		switch {
 		case errors.Is(err, rpctypes.ErrLeaderChanged):
-			resp.electedAt = time.Now()
+			resp.electedAt = time.Now() // a reason to resend earlier messages
 		case errors.Is(err, rpctypes.ErrNoLeader):
 			s.Failed(err) // lets a request that times out name the cause
 		}
@@ -167,8 +171,8 @@ func (s *Set) patrol() {
 	}
 }
 
-// reviewRoutes logs the members that the client has begun or ceased to avoid, tries spare connections to
-// them, and reports whether it is time to probe them.
+// reviewRoutes logs the members that the client has begun or ceased to avoid, tries spare
+// connections to them, and reports whether it is time to probe them.
 func (s *Set) reviewRoutes(now time.Time) (recheck bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -183,6 +187,7 @@ func (s *Set) reviewRoutes(now time.Time) (recheck bool) {
 			s.startSpareLocked(route, probeTimeout)
 		}
 
+		// Even a bad member is still used if no other is better.
 		hasBetterRoute := best < route.rank()
 		switch {
 		case route.loggedAvoided && route.rank() == healthy:
@@ -209,7 +214,7 @@ func (s *Set) logAvoidedLocked(route *Route) {
 	switch route.rank() {
 	case recovering:
 		log("slow", nil)
-	case unreachable: // asking gRPC runs the program's interceptors, so mu must not be held
+	case unreachable: // connectionError runs the program's interceptors, so mu must not be held
 		s.config.Tasks.Go(func() { log("unreachable", route.connectionError()) })
 	default:
 		log("unresponsive", route.rejection)
@@ -238,6 +243,8 @@ func (s *Set) probesExpectedBy() time.Time {
 	for _, route := range s.routes {
 		if route.pendingProbes > 0 {
 			waitingSince := later(route.silentSince, route.partialSince)
+
+			// Even a near member can be paused for one period of its CPU limit.
 			expected := max(throttlePeriod, delay, route.travelTime())
 			last = later(last, waitingSince.Add(expected))
 		}

@@ -59,7 +59,7 @@ func (h *health) probesDue(onlyRoute bool, best rank) int {
 	case h.rank() >= connecting && best < connecting:
 		return 0 // the route isn't connected, and messages can take one that is
 	case onlyRoute || h.proxy:
-		return proxyProbes
+		return proxyProbes // a single endpoint may be a proxy too
 	default:
 		return 1
 	}
@@ -80,7 +80,8 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 
 	switch h.rank() {
 	case healthy:
-		// A member that was down when the others were measured would otherwise stay unused.
+		// A member that was down when the others were measured would otherwise stay unused. It has
+		// no latency yet, although requests have gone elsewhere.
 		return h.latency == 0 && h.bypassedFor > 0
 	case recovering, silent:
 		return now.Sub(lastRound) >= h.recheckInterval(lastRound)
@@ -93,7 +94,7 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 // client avoids. It equals the age of the trouble, so it doubles with each round.
 func (h *health) recheckInterval(lastRound time.Time) time.Duration {
 	switch {
-	case h.strikes == readmitAfter:
+	case h.strikes == readmitAfter: // no timely response yet
 		return min(lastRound.Sub(h.badSince), maxRecheck)
 	case h.rank() == silent:
 		return min(lastRound.Sub(h.overtakenAt), maxRecheck)

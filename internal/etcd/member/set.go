@@ -93,10 +93,11 @@ func (t Tried) With(route *Route) Tried {
 func (t Tried) recency(route *Route) int { return 1 + slices.Index(t, route) }
 
 // Pick returns the route for a message of the given kind. Like gRPC, it waits while no route is
-// connected and some are still connecting.
+// connected and some are still connecting. Among routes of equal rank, it prefers those that the
+// message hasn't tried.
 func (s *Set) Pick(ctx context.Context, kind Kind, tried Tried) (*Route, error) {
 	route, changed, needsRound := s.pick(kind, tried)
-	if needsRound {
+	if needsRound { // to remind unused members of the auth token
 		s.sendRound(defaultLimit)
 	}
 
@@ -111,7 +112,7 @@ func (s *Set) Pick(ctx context.Context, kind Kind, tried Tried) (*Route, error) 
 			// The only endpoint may be a load balancer that has picked a hung member. A round
 			// without a response leads to a spare connection.
 			s.sendRound(defaultLimit)
-			slow = nil
+			slow = nil // restarts the timer
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
@@ -134,10 +135,11 @@ func (s *Set) pick(kind Kind, tried Tried) (best *Route, changed <-chan struct{}
 		var c candidate
 		switch {
 		case kind.IsLogin():
+			// A burst needs every member's CPU, so a random cost replaces the route's latency.
 			random := rand.N(time.Second) // only the order matters, not the range
 			c = route.loginCandidate(tried.recency(route), random)
 			route.usedAt = now // every member learns the new auth token, so none needs a reminder
-		case s.config.LogsIn:
+		case s.config.LogsIn: // requests carry an auth token
 			due := route.reminderDue(fastest, now)
 			c = route.candidate(tried.recency(route), due, now)
 			if due == remindByProbe {

@@ -28,7 +28,7 @@ func (s *Set) awaitStall(began time.Time, stall time.Duration) {
 		if number != maxTurns {
 			wait = min(wait, stall/2)
 		}
-		s.Redial()
+		s.Redial() // skips the reconnect backoff of failed connections
 		s.takeTurn(number, wait)
 	}
 
@@ -47,8 +47,8 @@ func (s *Set) awaitResponse(since time.Time, timeout time.Duration) bool {
 	return responded || s.config.Life.Err() != nil
 }
 
-// takeTurn takes the [turn] with the given number and length. It probes one of the silent routes
-// again, over a spare connection if that may help.
+// takeTurn takes the [turn] with the given number, counted from 1, and length. It probes one of the
+// silent routes again, over a spare connection if that may help.
 func (s *Set) takeTurn(number int, length time.Duration) {
 	newClient := !s.hasResponded()
 	s.mu.Lock()
@@ -76,7 +76,7 @@ func (s *Set) takeTurn(number int, length time.Duration) {
 	switch {
 	case t.opensSpare(route.tryingSpare):
 		s.startSpareLocked(route, t.connectTimeout())
-	case t.checksLeader(&route.health):
+	case t.checksLeader(&route.health): // so that a request that times out can name the cause
 		s.startProbeLocked(route, time.Now(), checkLeader)
 	}
 }
@@ -85,6 +85,8 @@ func (s *Set) takeTurn(number int, length time.Duration) {
 // fails, the route stays as it is.
 func (s *Set) startSpareLocked(old *Route, connectTimeout time.Duration) {
 	openedAt := time.Now()
+
+	// Tasks.Go returns false, and starts nothing, if the client is shutting down.
 	old.tryingSpare = s.config.Tasks.Go(func() {
 		spare, err := s.open(old.endpoint, true /* spare */)
 		if err == nil {
@@ -123,6 +125,8 @@ func (s *Set) trySpare(old, spare *Route, openedAt time.Time, connectTimeout tim
 		return false
 	}
 
+	// Give the old connection time to respond too. If both were waiting for the same election, they
+	// respond at about the same time.
 	delay := s.Delay()
 	syncutil.Sleep(old.life, spareLead(delay))
 

@@ -31,7 +31,7 @@ const (
 
 	// A member forgets an auth token that it doesn't see for a while, by default authTokenTTL, and
 	// a failover would then cause a burst of logins. So a near member gets a request once it has
-	// been unused for remindNear, and a distant one gets a probe after remindFar.
+	// been unused for remindNearAfter, and a distant one gets a probe after remindFarAfter.
 	authTokenTTL    = 5 * time.Minute
 	remindNearAfter = 5 * time.Second
 	remindFarAfter  = time.Minute
@@ -53,6 +53,7 @@ func (s speed) afterRequest(took time.Duration) speed {
 
 	maxNormal := outlierRatio * s.latency
 	if took > maxNormal+jitter {
+		// The cap makes a request that waited for an election count little.
 		spike := min(took, maxSpike*(s.latency+jitter))
 		s.latency += spike / spikeSmoothing
 	} else {
@@ -108,6 +109,8 @@ func (s speed) distant(than time.Duration) bool { return s.minLatency > outlierR
 // that grow while the route isn't used, so that the client measures it again.
 func (s speed) cost(now time.Time) time.Duration {
 	latency := cmp.Or(s.latency, unknownLatency)
+
+	// The more time requests have spent on other routes, the less one slow request matters.
 	exploration := s.bypassedFor / explorationRatio
 
 	// Whatever the latency exceeds the route's best by fades linearly.
@@ -151,7 +154,7 @@ func (h *health) reminderDue(fastest time.Duration, now time.Time) reminder {
 // A candidate is a route that a message could take.
 type candidate struct {
 	rank  rank
-	tried int           // 0 if the message hasn't tried the route; higher if it did so more recently
+	tried int           // 0 if the message hasn't tried the route; higher if more recently
 	cost  time.Duration // see [speed.cost]
 }
 

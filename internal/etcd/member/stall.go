@@ -66,7 +66,7 @@ func (t turn) connectTimeout() time.Duration {
 	switch {
 	case t.onlyRoute:
 		return t.length
-	case t.number+t.routes <= maxTurns:
+	case t.number+t.routes <= maxTurns: // the route gets another turn once the others have had one
 		return t.length*time.Duration(t.routes) - spareMargin
 	default:
 		return probeTimeout // the route gets no further turn

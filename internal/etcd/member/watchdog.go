@@ -86,7 +86,7 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 
 	found, backstop := w.awaitEvidence(ctx)
 
-	// Holding mu ensures that resend isn't called after Stop has returned.
+	// Holding mu ensures that the callback isn't called after Stop has returned.
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.fired = found && !w.stopped
@@ -95,7 +95,8 @@ func (w *Watchdog) run(resend func(backstop bool)) {
 	}
 }
 
-// awaitEvidence blocks until there is a reason to resend the message or ctx is done.
+// awaitEvidence blocks until there is a reason to resend the message or ctx is done. It reports
+// whether it found a reason, and whether that is the backstop.
 func (w *Watchdog) awaitEvidence(ctx context.Context) (found, backstop bool) {
 	w.set.syncRoutes() // the endpoint may have been removed; patrol tries again after an error
 
