@@ -14,13 +14,13 @@ import (
 )
 
 const (
-	// reuseAfter is how long a dial waits for DNS before it uses the host's last addresses.
-	reuseAfter = 100 * time.Millisecond
+	// reuseAddressesAfter is how long a dial waits for DNS before it uses the host's last addresses.
+	reuseAddressesAfter = 100 * time.Millisecond
 
-	// reportAfter is how long a dial waits for DNS if the host has no earlier addresses. The dial
+	// reportSlowDNSAfter is how long a dial waits for DNS if the host has no earlier addresses. The dial
 	// then fails, so that a request that times out can name DNS as the cause. gRPC's next dial
 	// waits for the same lookup.
-	reportAfter = time.Second
+	reportSlowDNSAfter = time.Second
 
 	// lookupTimeout limits a lookup. By default, the resolver tries three name servers twice, for
 	// 5 s each.
@@ -131,9 +131,9 @@ func (r *resolver) ensureLookup(name string) (h *host, running *lookup, wait tim
 	}
 
 	if len(h.addresses) > 0 {
-		return h, h.running, reuseAfter
+		return h, h.running, reuseAddressesAfter
 	}
-	return h, h.running, reportAfter
+	return h, h.running, reportSlowDNSAfter
 }
 
 // runLookup performs h.running, and stores its result.

@@ -39,7 +39,7 @@ func TestResolve_AfterAnEarlierLookup(t *testing.T) {
 		took      time.Duration
 	}{
 		"the host has moved":        {lookupResult{address: "127.0.0.2"}, "127.0.0.2:1", "", 0},
-		"the query is lost":         {lookupResult{after: 5 * time.Second, address: "127.0.0.2"}, "127.0.0.1:1", "", reuseAfter},
+		"the query is lost":         {lookupResult{after: 5 * time.Second, address: "127.0.0.2"}, "127.0.0.1:1", "", reuseAddressesAfter},
 		"the name server fails":     {lookupResult{err: &net.DNSError{Err: "server misbehaving"}}, "127.0.0.1:1", "", 0},
 		"the name no longer exists": {lookupResult{err: &net.DNSError{Err: "no such host", Name: "etcd", IsNotFound: true}}, "", "DNS error: lookup etcd: no such host", 0},
 	} {

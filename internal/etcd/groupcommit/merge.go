@@ -20,10 +20,10 @@ const (
 	// and to have its operations merged.
 	largeGroup = 32
 
-	// longRun is how many mergeable operations must have succeeded in a row, in large groups,
+	// longStreak is how many mergeable operations must have succeeded in a row, in large groups,
 	// before any are merged. The count returns to zero when any comparison fails, or when all lanes
 	// are free.
-	longRun = 1000
+	longStreak = 1000
 
 	// maxMerged is the maximum number of comparisons, and of writes, in a merged transaction. At
 	// most this many operations therefore share one. If one comparison fails, all of those
@@ -48,7 +48,7 @@ func (c *Committer) mergeLimit(mergeable int) int {
 	if c.eager {
 		return maxMerged // only in tests; see MergeEagerly
 	}
-	if mergeable < largeGroup || c.runLength.Load() < longRun {
+	if mergeable < largeGroup || c.successStreak.Load() < longStreak {
 		return noMerging
 	}
 

@@ -16,7 +16,7 @@ import (
 
 // unmerged is how many queued operations are sent before the first merged one: enough for a long
 // run, rounded up to full groups in every lane.
-const unmerged = (longRun + MinLanes*MaxOps - 1) / (MinLanes * MaxOps) * (MinLanes * MaxOps)
+const unmerged = (longStreak + MinLanes*MaxOps - 1) / (MinLanes * MaxOps) * (MinLanes * MaxOps)
 
 // mergeable returns a Committer whose calls pass their else branches as Reads.
 func mergeable(t *testing.T, etcd *fakeEtcd) *committer {
@@ -51,7 +51,7 @@ func TestMerge_BeginsAfterALongRun(t *testing.T) {
 		c.callers.Wait()
 		c.requirePut(t, keys...)
 		require.Subset(t, c.etcd.merged, keys[unmerged:])
-		require.LessOrEqual(t, len(c.etcd.merged), len(keys)-longRun)
+		require.LessOrEqual(t, len(c.etcd.merged), len(keys)-longStreak)
 		for i, key := range keys {
 			require.Equal(t, turn(i), c.outcomes[key].took)
 		}
@@ -87,7 +87,7 @@ func TestMerge_NeverUnderContention(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := mergeable(t, &fakeEtcd{})
 		var held []string
-		for n := 0; n < 3*unmerged; n += longRun / 2 {
+		for n := 0; n < 3*unmerged; n += longStreak / 2 {
 			held = append(held, c.hold(t, n))
 		}
 		c.callMany(3 * unmerged)
@@ -105,11 +105,11 @@ func TestMerge_CountsOnlyOperationsThatHaveSucceeded(t *testing.T) {
 		c := mergeable(t, &fakeEtcd{})
 		c.callers.Wait()
 		c.conn = newConn(t, c.etcd, time.Second, time.Second)
-		require.Greater(t, c.Lanes()*MaxOps, 2*longRun)
+		require.Greater(t, c.Lanes()*MaxOps, 2*longStreak)
 		for i := range c.Lanes() {
 			c.call(within(time.Second), fmt.Sprint("distant", i), "v")
 		}
-		keys := c.callMany(2 * longRun)
+		keys := c.callMany(2 * longStreak)
 		c.callers.Wait()
 		c.requirePut(t, keys...)
 		require.Empty(t, c.etcd.merged)
@@ -200,7 +200,7 @@ func TestMerge_ErrorReachesOnlyItsCaller(t *testing.T) {
 func TestPartition_FitsEtcdsLimit(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	var busy Committer
-	busy.runLength.Store(longRun)
+	busy.successStreak.Store(longStreak)
 	for n := range MaxOps + 1 {
 		for least := 1; least <= 3; least++ {
 			var group []*pendingTxn

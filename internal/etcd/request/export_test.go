@@ -17,6 +17,6 @@ func NewStarvedConn(t *testing.T, starvation time.Duration, options ...grpc.Dial
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.timer.Stop()
-	d.checked, d.waited = time.Now().Add(time.Hour), starvation
+	d.checked, d.cpuWait = time.Now().Add(time.Hour), starvation
 	return conn.Conn
 }

@@ -19,9 +19,9 @@ import (
 // A Member sends requests on one route, without retries. It attaches the auth token, and converts
 // errors with [failure.Error].
 type Member struct {
-	conn  *Conn
-	Route *member.Route
-	tried bool // the caller has tried this route before, without success
+	conn         *Conn
+	Route        *member.Route
+	failedBefore bool // the caller has tried this route before, without success
 }
 
 // Member returns the best member for a stream, after a login if one is needed.
@@ -30,7 +30,7 @@ func (c *Conn) Member(ctx context.Context, tried member.Tried) (Member, error) {
 		return Member{}, err
 	}
 	route, err := c.Pick(ctx, member.Request, tried)
-	return Member{conn: c, Route: route, tried: slices.Contains(tried, route)}, err
+	return Member{conn: c, Route: route, failedBefore: slices.Contains(tried, route)}, err
 }
 
 // noRecvLimit lifts gRPC's 4 MiB limit on responses, as clientv3 does for its own calls.
@@ -71,7 +71,7 @@ var emptyTxn = &pb.TxnRequest{
 func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, error) {
 	c := m.conn
 	throughRaft, needsQuorum := classifyTxn(t)
-	c.noteReadable(t)
+	c.noteProbeKey(t)
 
 	sent := c.Now()
 	resp, err := m.sendTxn(ctx, t)
@@ -134,13 +134,13 @@ func classifyTxn(t *pb.TxnRequest) (throughRaft, needsQuorum bool) {
 	return throughRaft, needsQuorum
 }
 
-// noteReadable takes the key for probes from a transaction, unless the Conn already has one.
-func (c *Conn) noteReadable(t *pb.TxnRequest) {
-	if c.readable.Load() != nil {
+// noteProbeKey takes the key for probes from a transaction, unless the Conn already has one.
+func (c *Conn) noteProbeKey(t *pb.TxnRequest) {
+	if c.probeKey.Load() != nil {
 		return
 	}
 	if key := keyReadBy(t); key != nil {
-		c.readable.Store(new(key))
+		c.probeKey.Store(new(key))
 	}
 }
 
@@ -166,7 +166,7 @@ func (c *Conn) probe(ctx context.Context, route *member.Route) (member.Reply, er
 
 	// This must not be a transaction: etcd 3.5.0 to 3.5.6 crash if a read-only one is canceled.
 	read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
-	key := c.readable.Load()
+	key := c.probeKey.Load()
 	if key != nil {
 		read.Key = *key // the user probably has permission for this key
 	}
@@ -174,7 +174,7 @@ func (c *Conn) probe(ctx context.Context, route *member.Route) (member.Reply, er
 	opts := c.session.Known().Attach(grpc.WaitForReady(true))
 	resp, err := route.KV.Range(ctx, read, opts...)
 	if errors.Is(failure.Error(err), rpctypes.ErrPermissionDenied) {
-		c.readable.CompareAndSwap(key, nil) // the next transaction supplies another key
+		c.probeKey.CompareAndSwap(key, nil) // the next transaction supplies another key
 	}
 
 	header := resp.GetHeader()

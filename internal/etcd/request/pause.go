@@ -27,21 +27,21 @@ type pauseDetector struct {
 	mu    sync.Mutex  // guards the fields below
 	timer *time.Timer // periodically calls [pauseDetector.check]; nil once stopped
 
-	// seen is when the process was last seen running. It has no monotonic reading, because Go's
+	// lastRunning is when the process was last seen running. It has no monotonic reading, because Go's
 	// monotonic clock stops while the machine is suspended.
-	seen time.Time
+	lastRunning time.Time
 
 	began, ended time.Time // the most recent pause; zero if there was none
 
 	checked time.Time     // when [pauseDetector.check] last got to its end
-	waited  time.Duration // how long it had to wait for a CPU on the way
+	cpuWait time.Duration // how long it had to wait for a CPU on the way
 }
 
 func (d *pauseDetector) start() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	d.seen = time.Now().Round(0) // strips the monotonic reading
+	d.lastRunning = time.Now().Round(0) // strips the monotonic reading
 	d.checked = time.Now()
 	d.timer = time.AfterFunc(pauseCheckInterval, d.check)
 }
@@ -64,7 +64,7 @@ func (d *pauseDetector) check() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.checked = time.Now()
-	d.waited = time.Since(began)
+	d.cpuWait = time.Since(began)
 }
 
 // Starvation returns how long a runnable goroutine has recently had to wait for a CPU. In a process
@@ -76,7 +76,7 @@ func (c *Conn) Starvation() time.Duration {
 
 	// If the next check is late, it may be waiting for a CPU now.
 	lateness := time.Since(d.checked) - pauseCheckInterval
-	return max(d.waited, lateness)
+	return max(d.cpuWait, lateness)
 }
 
 func (d *pauseDetector) stop() {
@@ -97,11 +97,11 @@ func (d *pauseDetector) lastPause() (began, ended time.Time) {
 	}
 
 	now := time.Now()
-	if now.Sub(d.seen) > maxCheckGap {
-		d.began = d.seen
+	if now.Sub(d.lastRunning) > maxCheckGap {
+		d.began = d.lastRunning
 		d.ended = now
 	}
-	d.seen = now.Round(0) // strips the monotonic reading
+	d.lastRunning = now.Round(0) // strips the monotonic reading
 	return d.began, d.ended
 }
 

@@ -19,7 +19,7 @@ import (
 func (d *pauseDetector) freeze(pause time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.seen = time.Now().Add(-pause)
+	d.lastRunning = time.Now().Add(-pause)
 }
 
 // The process is paused until the request's deadline, so Do must give etcd another chance to

@@ -24,11 +24,11 @@ type clusterIdentity struct {
 	lastSeen  time.Time  // when that response arrived
 	lastCheck time.Time  // when the most recent identity checks began
 
-	conflict  error         // wraps failure.ErrTwoClusters; nil if there is no conflict
-	original  uint64        // ID of the cluster that the client used before the conflict
-	sharedID  bool          // the two clusters share an ID, so the conflict is permanent
-	soleFor   time.Duration // how long only one cluster has been responding, as of countedTo
-	countedTo time.Time     // when soleFor was last updated or reset
+	conflict      error         // wraps failure.ErrTwoClusters; nil if there is no conflict
+	original      uint64        // ID of the cluster that the client used before the conflict
+	sharedID      bool          // the two clusters share an ID, so the conflict is permanent
+	oneClusterFor time.Duration // how long only one cluster has been responding, as of countedTo
+	countedUntil  time.Time     // when soleFor was last updated or reset
 }
 
 // observeCluster checks the cluster ID in a response, and returns the current conflict, if any.
@@ -37,30 +37,30 @@ func (c *Checker) observeCluster(id uint64) error {
 		return nil // the response doesn't name its cluster
 	}
 
-	lost, conflict := c.cluster.observe(id, c.config.TTL, &c.history)
-	if lost != nil {
-		c.config.OnDataLost(lost)
+	dataLoss, conflict := c.cluster.observe(id, c.config.TTL, &c.history)
+	if dataLoss != nil {
+		c.config.OnDataLost(dataLoss)
 	}
 	return conflict
 }
 
 // observe records a nonzero cluster ID. It returns the error to pass to Config.OnDataLost, if any,
 // and the current conflict, if any.
-func (ci *clusterIdentity) observe(id uint64, ttl time.Duration, h *history) (lost, conflict error) {
+func (ci *clusterIdentity) observe(id uint64, ttl time.Duration, h *history) (dataLoss, conflict error) {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
 
 	if ci.id != 0 && id != ci.id {
-		lost = ci.observeChangeLocked(id, ttl, h)
+		dataLoss = ci.observeChangeLocked(id, ttl, h)
 	}
 	ci.id = id
 	ci.lastSeen = time.Now()
-	return lost, ci.conflict
+	return dataLoss, ci.conflict
 }
 
 // observeChangeLocked handles a cluster ID that differs from the one in the previous response. It
 // returns the error to pass to Config.OnDataLost, if any.
-func (ci *clusterIdentity) observeChangeLocked(id uint64, ttl time.Duration, h *history) (lost error) {
+func (ci *clusterIdentity) observeChangeLocked(id uint64, ttl time.Duration, h *history) (dataLoss error) {
 	if ci.conflict != nil {
 		// Both clusters are still responding, and the conflict has already been reported.
 		ci.restartSettlingLocked()
@@ -70,9 +70,9 @@ func (ci *clusterIdentity) observeChangeLocked(id uint64, ttl time.Duration, h *
 	if ttl > 0 && time.Since(ci.lastSeen) > ttl {
 		// After a TTL without any response, all leases have expired, so accept the new ID: an
 		// operator may have restored a backup.
-		lost = fmt.Errorf("%w: from cluster %x to %x", failure.ErrRolledBack, ci.id, id)
+		dataLoss = fmt.Errorf("%w: from cluster %x to %x", failure.ErrRolledBack, ci.id, id)
 		h.reset()
-		return lost
+		return dataLoss
 	}
 
 	ci.conflict = fmt.Errorf("%w: %x and %x", failure.ErrTwoClusters, ci.id, id)
@@ -83,8 +83,8 @@ func (ci *clusterIdentity) observeChangeLocked(id uint64, ttl time.Duration, h *
 
 // restartSettlingLocked restarts the wait for a TTL in which only one cluster responds.
 func (ci *clusterIdentity) restartSettlingLocked() {
-	ci.soleFor = 0
-	ci.countedTo = time.Now()
+	ci.oneClusterFor = 0
+	ci.countedUntil = time.Now()
 }
 
 // observeSharedID records that an endpoint belongs to another cluster with the same ID, and returns
@@ -110,12 +110,12 @@ func (c *Checker) Conflict() error {
 // By then, all earlier leases have expired. Unless it is the original cluster, the client assumes
 // that an operator has restored a backup. Settle returns false if the conflict is permanent.
 func (c *Checker) Settle() bool {
-	lost, permanent := c.cluster.settle(c.config.TTL, &c.history)
+	dataLoss, permanent := c.cluster.settle(c.config.TTL, &c.history)
 	if permanent {
 		return false
 	}
-	if lost != nil {
-		c.config.OnDataLost(lost)
+	if dataLoss != nil {
+		c.config.OnDataLost(dataLoss)
 	}
 
 	// Give both clusters a chance to respond before the next call.
@@ -127,7 +127,7 @@ func (c *Checker) Settle() bool {
 // settle updates how long only one cluster has been responding. Once that time exceeds ttl, settle
 // resolves the conflict and returns the error to pass to Config.OnDataLost, if any. It does nothing
 // if the conflict is permanent.
-func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, permanent bool) {
+func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (dataLoss error, permanent bool) {
 	ci.mu.Lock()
 	defer ci.mu.Unlock()
 
@@ -141,11 +141,11 @@ func (ci *clusterIdentity) settle(ttl time.Duration, h *history) (lost error, pe
 	if respondedSinceChecks {
 		// Cap the step, so that a process pause doesn't count: no checks were sent during it.
 		const maxStep = 2 * checkInterval
-		ci.soleFor += min(now.Sub(ci.countedTo), maxStep)
+		ci.oneClusterFor += min(now.Sub(ci.countedUntil), maxStep)
 	}
-	ci.countedTo = now
+	ci.countedUntil = now
 
-	leasesExpired := ttl > 0 && ci.soleFor > ttl
+	leasesExpired := ttl > 0 && ci.oneClusterFor > ttl
 	if ci.conflict == nil || !leasesExpired {
 		return nil, false
 	}

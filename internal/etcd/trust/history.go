@@ -132,8 +132,8 @@ func (c *Checker) ObserveQuorum(sent Moment, header *pb.ResponseHeader) error {
 	revision := header.GetRevision()
 	rolledBack := c.history.observeQuorum(sent, header)
 	if rolledBack {
-		lost := fmt.Errorf("%w: from revision %d to %d", failure.ErrRolledBack, sent.revision, revision)
-		c.config.OnDataLost(lost)
+		dataLoss := fmt.Errorf("%w: from revision %d to %d", failure.ErrRolledBack, sent.revision, revision)
+		c.config.OnDataLost(dataLoss)
 	}
 	sent.Committed(revision)
 	return nil

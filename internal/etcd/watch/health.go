@@ -15,9 +15,9 @@ import (
 const (
 	tick = 100 * time.Millisecond // the interval between health checks of a stream
 
-	// maxQuiet is how long the stream's member may take to respond before the response is overdue.
+	// maxSilence is how long the stream's member may take to respond before the response is overdue.
 	// On a slow network, the client waits longer.
-	maxQuiet = 400 * time.Millisecond
+	maxSilence = 400 * time.Millisecond
 
 	// maxLag is how long the member may lag behind the cluster before the client requests a
 	// progress notification. With this value and maxQuiet, the client leaves an unresponsive or
@@ -42,9 +42,9 @@ const (
 	// waiting. A busy client also learns the revision from its other requests.
 	readInterval = 2500 * time.Millisecond
 
-	// readAllAfter is the number of read intervals (one minute in total) after which all consumers
+	// rereadAfter is the number of read intervals (one minute in total) after which all consumers
 	// reread their keys, because some etcd versions have dropped events.
-	readAllAfter = 24
+	rereadAfter = 24
 
 	// readTimeout limits the reads that the Watcher sends itself.
 	readTimeout = 4 * time.Second
@@ -95,31 +95,31 @@ func (s *stream) check() (route *member.Route, waited time.Duration, overdue err
 	w.mu.Lock()
 	defer w.mu.Unlock()
 
-	responseLimit := max(maxQuiet, w.conn.Delay())
+	responseLimit := max(maxSilence, w.conn.Delay())
 
 	// Count ticks instead of reading the clock, so that a busy process doesn't blame the member.
-	s.quiet += tick
+	s.silentFor += tick
 	if w.hasWaiters() {
 		s.lag += tick
 	}
 
 	switch {
-	case len(w.watches) == 0 && s.quiet >= maxIdle:
+	case len(w.watches) == 0 && s.silentFor >= maxIdle:
 		s.abandon(errIdle)
 
 	case s.opened == nil:
 		// The stream may be waiting for a login. That has its own watchdog, and continues even if
 		// the stream is abandoned.
-		if s.quiet >= max(responseLimit, maxOpening) {
+		if s.silentFor >= max(responseLimit, maxOpening) {
 			s.abandon(errUnresponsive)
 		}
 
 	case s.opened.Superseded():
 		s.abandon(errRerouted)
 
-	case len(s.creating) > 0 && s.quiet >= responseLimit:
+	case len(s.unacknowledged) > 0 && s.silentFor >= responseLimit:
 		// The member has yet to acknowledge a watch.
-		return s.opened.Route, s.quiet, errUnresponsive
+		return s.opened.Route, s.silentFor, errUnresponsive
 
 	case !s.target.Lags(s.lastHeader):
 		// The member has reached the target, or hasn't reported any revision yet. Next, it has to
@@ -164,8 +164,8 @@ func (s *stream) learnRevisions() {
 		// etcd doesn't cancel a watch when the user loses permission for its key, so only a read
 		// tells the consumers. Some etcd versions have also dropped events.
 		rejected := readErr != nil && !failure.Classify(readErr).Transient
-		if rejected || round%readAllAfter == 0 {
-			w.ReadAll()
+		if rejected || round%rereadAfter == 0 {
+			w.PromptReread()
 			readErr = nil
 		}
 
