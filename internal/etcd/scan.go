@@ -68,13 +68,14 @@ func (c *Client) Scan(ctx context.Context, prefix string, need func(key string) 
 		var listErr error
 		var listing sync.WaitGroup
 		if current.more {
-			s.multiPage = true
+			s.multiPage = true // from now on, each request has its own timeout
 			size = min(pageGrowth*size, maxPage)
 			listing.Go(func() { next, listErr = s.list(current.end, end, size) })
 		}
 		kvs, fetchErr := s.fetch(current)
 		listing.Wait()
 
+		// If the next page has no leases either, its fetch can skip a second listing.
 		s.expectUnleased = !slices.ContainsFunc(kvs, hasLease)
 		for _, kv := range kvs {
 			// Ask again, because the key may have changed since it was listed.
@@ -144,6 +145,8 @@ func (s scan) list(from, end []byte, size int64) (page, error) {
 // for a bounded range. A page that shows no leases may therefore have to be listed again, sorted by
 // value.
 func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
+	// If the page shows no leases, etcd may have omitted them. The candidates are then the ranges
+	// that would be needed if every key had one.
 	assumeLeased := !slices.ContainsFunc(p.keys, hasLease)
 	candidates, guessed := s.ranges(p, assumeLeased)
 	if !guessed {
@@ -153,6 +156,9 @@ func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 	// Only the part of the page that has candidates needs to be listed again.
 	p.from = candidates[0].Key
 	p.end = candidates[len(candidates)-1].RangeEnd
+
+	// The transaction may take a shortcut instead of listing the keys. It returns nothing if no key
+	// has a lease, or the values if there is one range whose keys all have one.
 	t := s.relistTxn(p, candidates)
 	result := s.client.CommitAlone(s.limit(), t)
 	if result.Err != nil {
@@ -174,7 +180,7 @@ func (s scan) fetch(p page) ([]*mvccpb.KeyValue, error) {
 }
 
 // relistTxn returns a transaction that lists a page again, sorted by value so that etcd includes
-// the lease IDs. candidates are the ranges that would be needed if every key had a lease.
+// the lease IDs. The candidates are the ranges that would be needed if every key had a lease.
 //
 // The transaction first tries one of two shortcuts, if either applies. Trying both would take a
 // nested transaction, which etcd sends through Raft.

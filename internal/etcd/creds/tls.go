@@ -76,7 +76,7 @@ func (f tlsFiles) ClientHandshake(
 	}
 
 	if config.ServerName != "" {
-		server = config.ServerName
+		server = config.ServerName // gRPC overwrites ServerName with this argument
 	}
 	return credentials.NewTLS(config).ClientHandshake(ctx, server, conn)
 }

@@ -52,6 +52,7 @@ func (d *dialer) dial(ctx context.Context, address string) (net.Conn, error) {
 
 	var errs []string
 	for i, server := range next.addresses {
+		// All addresses share gRPC's connect timeout, so only the last gets a longer limit.
 		netDialer := net.Dialer{Timeout: addressTimeout}
 		if i == len(next.addresses)-1 {
 			netDialer.Timeout = lastAddressTimeout

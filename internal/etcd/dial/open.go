@@ -26,7 +26,7 @@ type opener struct {
 // newOpener returns an opener whose connections have the given transport credentials, whatever the
 // scheme of their endpoint, unless the configuration's dial options set others.
 func newOpener(config clientv3.Config, transport credentials.TransportCredentials) *opener {
-	// Later options take precedence.
+	// Later options take precedence, so the configuration's own can override the transport.
 	config.TLS = nil
 	withTransport := grpc.WithTransportCredentials(transport)
 	config.DialOptions = append([]grpc.DialOption{withTransport}, config.DialOptions...)
@@ -54,7 +54,7 @@ func (o *opener) open(endpoint string) (member.Connection, error) {
 	// typos. It accepts anything as a later endpoint.
 	_, urlErr := url.Parse("etcd:///" + endpoint)
 	if urlErr != nil {
-		config.Endpoints = o.config.Endpoints[:1]
+		config.Endpoints = o.config.Endpoints[:1] // a placeholder, which is replaced below
 	}
 
 	etcd, err := clientv3.New(config)

@@ -14,11 +14,12 @@ import (
 )
 
 const (
-	// reuseAddressesAfter is how long a dial waits for DNS before it uses the host's last addresses.
+	// reuseAddressesAfter is how long a dial waits for DNS before it uses the host's last
+	// addresses.
 	reuseAddressesAfter = 100 * time.Millisecond
 
-	// reportSlowDNSAfter is how long a dial waits for DNS if the host has no earlier addresses. The dial
-	// then fails, so that a request that times out can name DNS as the cause. gRPC's next dial
+	// reportSlowDNSAfter is how long a dial waits for DNS if the host has no earlier addresses. The
+	// dial then fails, so that a request that times out can name DNS as the cause. gRPC's next dial
 	// waits for the same lookup.
 	reportSlowDNSAfter = time.Second
 
@@ -93,7 +94,7 @@ func (r *resolver) addressesOf(ctx context.Context, name string) ([]string, erro
 	select {
 	case <-running.done:
 		if running.err == nil {
-			return running.addresses, nil // a later lookup may already have cleared the host's
+			return running.addresses, nil // a later lookup may already have cleared h.addresses
 		}
 		err = running.err
 	case <-ctx.Done():
@@ -130,6 +131,7 @@ func (r *resolver) ensureLookup(name string) (h *host, running *lookup, wait tim
 		go r.runLookup(name, h)
 	}
 
+	// Wait only briefly if there are earlier addresses to fall back on.
 	if len(h.addresses) > 0 {
 		return h, h.running, reuseAddressesAfter
 	}
@@ -153,7 +155,7 @@ func (r *resolver) runLookup(name string, h *host) {
 	dnsErr, ok := errors.AsType[*net.DNSError](err)
 	notFound := ok && dnsErr.IsNotFound
 	if err == nil || notFound {
-		h.addresses = slices.Sorted(slices.Values(addresses)) // DNS may shuffle them
+		h.addresses = slices.Sorted(slices.Values(addresses)) // resolve needs a stable order
 	}
 
 	h.running.addresses = h.addresses

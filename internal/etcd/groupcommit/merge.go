@@ -6,18 +6,18 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// In a long run of large groups without contention, the else branches never execute. They still
+// In a long streak of large groups without contention, the else branches never execute. They still
 // cost etcd and the client CPU time, and so does the nesting. The Committer then merges operations:
 // it sends their comparisons and success branches as one nested transaction with no else branch.
 //
 // Merging is safe because etcd evaluates all of a group's comparisons first in any case. If they
 // all succeed, a merged transaction has the same effect as its operations. If one fails, the merged
 // transaction has no effect. Its operations are then resent unmerged, which costs their callers one
-// more round trip, and the run starts again from zero.
+// more round trip, and the streak starts again from zero.
 
 const (
-	// largeGroup is how many mergeable operations a group needs in order to count toward longRun,
-	// and to have its operations merged.
+	// largeGroup is how many mergeable operations a group needs in order to count toward
+	// longStreak, and to have its operations merged.
 	largeGroup = 32
 
 	// longStreak is how many mergeable operations must have succeeded in a row, in large groups,

@@ -15,7 +15,7 @@ import (
 )
 
 // unmerged is how many queued operations are sent before the first merged one: enough for a long
-// run, rounded up to full groups in every lane.
+// streak, rounded up to full groups in every lane.
 const unmerged = (longStreak + MinLanes*MaxOps - 1) / (MinLanes * MaxOps) * (MinLanes * MaxOps)
 
 // mergeable returns a Committer whose calls pass their else branches as Reads.

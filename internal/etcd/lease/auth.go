@@ -37,7 +37,7 @@ func (p *Pool) checkAuthLocked() *authCheck {
 	p.auth = check
 	p.running.Go(func() {
 		defer close(check.done)
-		check.disabled = p.isAuthDisabled(wasDisabled)
+		check.disabled = p.isAuthDisabled(wasDisabled) // the old result can save a request
 	})
 	return check
 }
@@ -48,7 +48,8 @@ func (p *Pool) isAuthDisabled(wasDisabled bool) bool {
 	// Leave the callers half of their timeout for the grant.
 	limit := retry.Limit{Ctx: p.Open, Deadline: time.Now().Add(p.Timeout / 2)}
 
-	// The read is an extra request unless etcd denies it, so send it only if that is likely.
+	// A denied read settles the question without the warning that etcd logs for a denied UserList.
+	// An allowed read is a wasted request, so send it only if a denial is likely.
 	probablyEnabled := !wasDisabled && p.Conn.HasCredentials()
 	if probablyEnabled && p.deniesRead(limit) {
 		return false

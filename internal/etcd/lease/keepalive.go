@@ -100,7 +100,7 @@ func (k keepaliveBatch) observe(resp *pb.LeaseKeepAliveResponse) error {
 	// A restore can bring back keys that were deleted since the backup. It can also lower the Raft
 	// term, which makes the response look like that of a deposed etcd leader.
 	if err == nil || errors.Is(err, failure.ErrStaleLeader) {
-		k.moment.CheckHistory(resp.Header)
+		k.moment.CheckHistory(resp.Header) // looks for a restore if the revision is too low
 	}
 	return err
 }

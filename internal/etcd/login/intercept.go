@@ -34,6 +34,7 @@ func Retry(
 	ctx context.Context, method string, req, reply any,
 	cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
+	// A context with retriedKey comes from a sender that does its own retries.
 	out, isLogin := reply.(*pb.AuthenticateResponse)
 	deadline, hasDeadline := ctx.Deadline()
 	if !isLogin || !hasDeadline || ctx.Value(retriedKey{}) != nil {
@@ -50,7 +51,7 @@ func Retry(
 	if err := members.Start(); err != nil {
 		return err
 	}
-	defer members.Drain(life)
+	defer members.Drain(life) // etcd may count a canceled probe as a failed RPC
 
 	sender := &retry.Sender{Members: members, Kind: member.RoundRobinLogin, Urgency: time.Until(deadline)}
 	limit := retry.Limit{
@@ -96,7 +97,7 @@ func newRoundRobinSet(
 		Life:      life,
 		Tasks:     tasks,
 		Log:       slog.New(slog.DiscardHandler),
-		Endpoints: func() []string { return []string{""} },
+		Endpoints: func() []string { return []string{""} }, // one route, whose address is unused
 		Dial:      dial,
 		Probe:     probe,
 		Term:      func() uint64 { return 0 }, // unknown

@@ -118,7 +118,8 @@ func TestRetry_ResendAvoidsASlowMember(t *testing.T) {
 			var turn atomic.Int64
 			invoke := func(ctx context.Context, _ string, _, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
 				n := turn.Add(1)
-				if n == 1 || (n+shift)%3 == 0 { // gRPC restarts the order whenever a member connects
+				// gRPC restarts the order whenever a member connects.
+				if n == 1 || (n+shift)%3 == 0 {
 					<-ctx.Done()
 				}
 				return ctx.Err()

@@ -45,7 +45,7 @@ func (s *Session) Check(used *AuthToken, route *member.Route, err error) error {
 	// If authentication has been enabled since the login, etcd takes the user from the client's
 	// certificate, and denies whatever that user may not do.
 	if used.option == nil && errors.Is(err, rpctypes.ErrPermissionDenied) {
-		err = rpctypes.ErrUserEmpty
+		err = rpctypes.ErrUserEmpty // counts as a rejected auth token, so the retry logs in
 	}
 	if !failure.AuthTokenRejected(err) {
 		return err
@@ -58,6 +58,7 @@ func (s *Session) Check(used *AuthToken, route *member.Route, err error) error {
 	if used != s.Known() {
 		return err // a late rejection of an auth token that is already discarded
 	}
+	// A login is of no use if the endpoints belong to two clusters.
 	if loginHelps := s.config.OnRejected(); loginHelps {
 		s.discardAfterGrace(used, route)
 	}
@@ -80,7 +81,7 @@ func (s *Session) discardAfterGrace(rejected *AuthToken, route *member.Route) {
 		// Every member has had time to learn of it.
 		s.discardLocked()
 		if age >= resetGraceAfter {
-			s.grace = minGrace
+			s.grace = minGrace // this auth token lasted, so any series of rejections is over
 		}
 
 	case age >= s.grace && route == rejected.issuer:
@@ -111,7 +112,7 @@ func (s *Session) checkWithoutLogin(err error) error {
 	case s.config.FixedJWT:
 		return err // clientv3 doesn't retry with a configured JWT either
 	case errors.Is(err, rpctypes.ErrAuthOldRevision):
-		maxRejections = maxOldRevisions
+		maxRejections = maxOldRevisions // higher, because this also hits valid credentials
 	case errors.Is(err, rpctypes.ErrInvalidAuthToken):
 		maxRejections = maxInvalid
 	default:

@@ -101,8 +101,9 @@ func (s *Session) Guard(ctx context.Context, authToken *AuthToken) (_ context.Co
 	return ctx, cancel
 }
 
-// isDeadAtStart is like [Session.isDead] for a client that has just sent its first request, which
-// has the given context. That request and the probes take the place of the first one in isDead.
+// isDeadAtStart reports whether etcd responds only to requests without the auth token. It is for a
+// client that has just sent its first request, which has the given context. That request and the
+// probes already carry the auth token, so unlike [Session.isDead], it begins by waiting for them.
 func (s *Session) isDeadAtStart(ctx context.Context, authToken *AuthToken) bool {
 	// These waits leave at least two fifths of the timeout for the login and the retry.
 	silence := min(s.config.Timeout*2/5, SuspectAfter)
@@ -154,7 +155,8 @@ func (s *Session) respondsWith(authToken *AuthToken, timeout time.Duration) bool
 	return time.Now().Before(limit.Deadline)
 }
 
-// respondsWithoutAuthToken is like [Session.respondsWith] for a login without a user name.
+// respondsWithoutAuthToken reports whether any member responds in time to a login without a user
+// name, which needs a quorum but no auth token.
 func (s *Session) respondsWithoutAuthToken() bool {
 	ctx, cancel := context.WithTimeout(markRetried(s.config.Life), checkTimeout)
 	defer cancel()
@@ -174,7 +176,7 @@ func (s *Session) respondsWithoutAuthToken() bool {
 
 // respondsToEmptyLogin reports whether a member processes a login without a user name.
 func (s *Session) respondsToEmptyLogin(ctx context.Context, route *member.Route) bool {
-	s.config.Members.Sent()
+	s.config.Members.Sent() // for the statistics
 	_, err := route.Auth.Authenticate(ctx, &pb.AuthenticateRequest{}, grpc.WaitForReady(true))
 	if err == nil {
 		return true

@@ -317,7 +317,8 @@ func TestLogin_CertificateOfAnotherUser(t *testing.T) {
 		network.TokenTime = time.Second
 		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 			err := invoke(ctx, method, req, reply, cc, opts...)
-			if errors.Is(rpctypes.Error(err), rpctypes.ErrUserEmpty) { // etcd takes the user from the certificate
+			// etcd takes the user from the certificate.
+			if errors.Is(rpctypes.Error(err), rpctypes.ErrUserEmpty) {
 				err = rpctypes.ErrGRPCPermissionDenied
 			}
 			return err

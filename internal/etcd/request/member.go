@@ -50,13 +50,14 @@ func Call[Request, Response any](
 		return resp, err
 	}
 
-	// An auth token from the program's etcd client may be dead, which makes the request hang.
+	// An auth token from the program's etcd client may be dead, which makes the request hang. Guard
+	// then cancels the request, so that its retry logs in.
 	ctx, done := m.conn.session.Guard(ctx, token)
 	defer done()
 
 	opts = append(opts, noRecvLimit)
 	resp, err = send(ctx, req, token.Attach(opts...)...)
-	return resp, m.conn.session.Check(token, m.Route, err)
+	return resp, m.conn.session.Check(token, m.Route, err) // may discard a rejected auth token
 }
 
 var errStaleRead = errors.New("etcd member returned stale data")
@@ -73,7 +74,7 @@ func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, err
 	throughRaft, needsQuorum := classifyTxn(t)
 	c.noteProbeKey(t)
 
-	sent := c.Now()
+	sent := c.Now() // the known revision and Raft term, to check the response against
 	resp, err := m.sendTxn(ctx, t)
 	if err != nil {
 		return nil, err
@@ -88,12 +89,13 @@ func (m Member) Txn(ctx context.Context, t *pb.TxnRequest) (*pb.TxnResponse, err
 	}
 	if needsQuorum && sent.Lags(resp.Header) {
 		// An etcd leader that was paused may return stale data. Only a request that goes through
-		// Raft can distinguish that from a rollback.
+		// Raft can distinguish that from a rollback. The nested call reports a rollback to
+		// Config.OnDataLost, so its result isn't needed.
 		m.Txn(ctx, emptyTxn)
 		return nil, errStaleRead
 	}
 
-	sent.Committed(resp.Header.GetRevision())
+	sent.Committed(resp.Header.GetRevision()) // later reads must not be older
 	return resp, nil
 }
 
@@ -127,7 +129,7 @@ func classifyTxn(t *pb.TxnRequest) (throughRaft, needsQuorum bool) {
 		if read == nil {
 			throughRaft = true
 		}
-		if !read.GetSerializable() {
+		if !read.GetSerializable() { // also true if op isn't a read
 			needsQuorum = true
 		}
 	}

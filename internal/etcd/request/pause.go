@@ -27,8 +27,8 @@ type pauseDetector struct {
 	mu    sync.Mutex  // guards the fields below
 	timer *time.Timer // periodically calls [pauseDetector.check]; nil once stopped
 
-	// lastRunning is when the process was last seen running. It has no monotonic reading, because Go's
-	// monotonic clock stops while the machine is suspended.
+	// lastRunning is when the process was last seen running. It has no monotonic reading, because
+	// Go's monotonic clock stops while the machine is suspended.
 	lastRunning time.Time
 
 	began, ended time.Time // the most recent pause; zero if there was none
@@ -49,7 +49,7 @@ func (d *pauseDetector) start() {
 // check runs periodically. It notes that the process is running, and measures how long a goroutine
 // has to wait for a CPU.
 func (d *pauseDetector) check() {
-	d.lastPause() // updates d.seen
+	d.lastPause() // updates d.lastRunning
 
 	d.mu.Lock()
 	if d.timer != nil { // not stopped

@@ -4,6 +4,13 @@
 //
 // etcd may therefore receive a request more than once, and every caller must recognize the effect
 // of its own earlier attempts. [Result] reports when there may be such an effect.
+//
+// A retry follows an attempt that has failed, whereas a resend overlaps one that is still in
+// flight. An attempt is pending while it is in flight or its outcome is unknown.
+//
+// A route is a connection to one endpoint. A probe is a read that shows whether its member
+// responds. A watchdog starts probes once an attempt is overdue, and decides when to resend. The
+// backstop is its last resort: one resend although the member responds to probes.
 package retry
 
 import (
@@ -69,7 +76,7 @@ func Do[T any](limit Limit, s *Sender, send func(context.Context, *member.Route)
 	defer cancel()
 
 	r := &request[T]{Sender: s, ctx: ctx, cancel: cancel, send: send}
-	r.run(0)
+	r.run(0) // no resends so far
 
 	// A resend may still be in flight. Whichever attempt finishes the request cancels ctx.
 	<-ctx.Done()
@@ -95,8 +102,8 @@ type request[T any] struct {
 	result      *Result[T]             // nil until the request is finished
 }
 
-// run sends the request, and retries it until it is finished or has been resent. resends is how
-// many times the request has been resent before this call.
+// run sends the request, and retries it until it is finished or has been resent. The argument is
+// how many times the request has been resent before this call.
 func (r *request[T]) run(resends int) {
 	backoff := failure.MinBackoff
 	for r.ctx.Err() == nil {
@@ -152,7 +159,7 @@ func (r *request[T]) begin(resends int) (member.Message, error) {
 	deadline, _ := r.ctx.Deadline()
 	limit := deadline.Sub(now)
 	if r.Urgency != 0 {
-		limit = r.Urgency
+		limit = r.Urgency // callers can't wait until the deadline, so time the resends by this
 	}
 	return member.Message{
 		Kind:        r.Kind,
@@ -165,12 +172,12 @@ func (r *request[T]) begin(resends int) (member.Message, error) {
 }
 
 // attempt sends the request once. It also reports whether the request has been resent meanwhile.
-// first is true if this is neither a retry nor a resend. requireLeader allows the attempt to ask a
-// member without an etcd leader to reject it.
+// The argument named first is true if this is neither a retry nor a resend. requireLeader allows
+// the attempt to ask a member without an etcd leader to reject it.
 func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value T, resent bool, err error) {
 	members := r.Members
-	members.Sent()
-	delay := members.Delay() // Learn needs the estimate from before the request
+	members.Sent()           // for the statistics
+	delay := members.Delay() // the estimate from before the request, by which Learn caps outliers
 	watchdog := members.Expect(m, func(backstop bool) { r.resend(m, backstop) })
 
 	// A first attempt that is soon overdue relies on the probes to detect a missing etcd leader.
@@ -184,8 +191,8 @@ func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value
 	// A login is much slower than other requests, so it would distort the latency estimates.
 	took := time.Since(m.Sent)
 	if err == nil && !m.Kind.IsLogin() {
-		members.Learn(took, delay)
-		members.Measure(m.Route, took)
+		members.Learn(took, delay)     // for the whole cluster
+		members.Measure(m.Route, took) // for this route
 	}
 
 	resent = watchdog.Stop()
@@ -212,8 +219,8 @@ func (r *request[T]) settle(route *member.Route, value T, err error) (retry bool
 
 	retry = r.record(route, value, err)
 	if retry {
-		r.Members.Failed(err)
-		r.Members.Recover(err)
+		r.Members.Failed(err)  // lets other requests explain their timeouts
+		r.Members.Recover(err) // reconnects, and may probe the members
 	}
 	return retry
 }
@@ -272,7 +279,7 @@ func (r *request[T]) ruleOut(route *member.Route) (othersRemain bool) {
 	return slices.ContainsFunc(routes, func(other *member.Route) bool { return !r.notEtcd[other] })
 }
 
-// resend sends the request again, and leaves the earlier attempt running. backstop reports that the
+// resend sends the request again, and leaves the earlier attempt running. The flag reports that the
 // reason is package member's backstop, which applies only once to each request.
 func (r *request[T]) resend(earlier member.Message, backstop bool) {
 	r.mu.Lock()

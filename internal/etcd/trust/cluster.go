@@ -27,8 +27,8 @@ type clusterIdentity struct {
 	conflict      error         // wraps failure.ErrTwoClusters; nil if there is no conflict
 	original      uint64        // ID of the cluster that the client used before the conflict
 	sharedID      bool          // the two clusters share an ID, so the conflict is permanent
-	oneClusterFor time.Duration // how long only one cluster has been responding, as of countedTo
-	countedUntil  time.Time     // when soleFor was last updated or reset
+	oneClusterFor time.Duration // how long only one cluster has responded, as of countedUntil
+	countedUntil  time.Time     // when oneClusterFor was last updated or reset
 }
 
 // observeCluster checks the cluster ID in a response, and returns the current conflict, if any.
@@ -77,7 +77,7 @@ func (ci *clusterIdentity) observeChangeLocked(id uint64, ttl time.Duration, h *
 
 	ci.conflict = fmt.Errorf("%w: %x and %x", failure.ErrTwoClusters, ci.id, id)
 	ci.restartSettlingLocked()
-	ci.original = ci.id
+	ci.original = ci.id // if this cluster remains, settle keeps the history
 	return ci.conflict
 }
 

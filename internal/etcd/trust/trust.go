@@ -4,6 +4,17 @@
 //   - history.go: the term and revision, which reveal a deposed etcd leader or a rollback
 //   - cluster.go: the cluster ID, which reveals a second cluster
 //   - verify.go: identity checks, which ask each endpoint which cluster it belongs to
+//
+// A [Moment] is the term and revision that the client knew when it sent a request. A response lags
+// if its revision is lower than that. A rollback means that etcd has lost committed data, as after
+// a restore from backup. The history counts restores, so that Moments from before one can be
+// ignored.
+//
+// A conflict begins when a second cluster responds. No response is trusted until it is settled,
+// which takes a lease TTL in which only one cluster responds. If the TTL is 0, the client never
+// accepts another cluster. A cluster ID or revision of 0 means that it is unknown.
+//
+// A route is a connection to one endpoint.
 package trust
 
 import (

@@ -74,7 +74,7 @@ func (c *Checker) startVerifying(routes []*member.Route, deadline time.Time, lea
 
 	c.config.Tasks.Go(func() {
 		defer stopWaiting()
-		witnesses := make(chan *member.Route, len(routes))
+		witnesses := make(chan *member.Route, len(routes)) // members that have found the lease
 		c.checkEach(routes, func(ctx context.Context, route *member.Route) {
 			c.checkLease(ctx, route, lease, witnesses)
 		})
@@ -154,7 +154,7 @@ func (c *Checker) checkLease(
 		}
 		return
 	}
-	c.config.Members.Measure(route, time.Since(began))
+	c.config.Members.Measure(route, time.Since(began)) // gives the route its first latency
 
 	conflict := c.observeCluster(resp.Header.GetClusterId())
 	if conflict != nil {

@@ -15,12 +15,12 @@ import (
 const (
 	tick = 100 * time.Millisecond // the interval between health checks of a stream
 
-	// maxSilence is how long the stream's member may take to respond before the response is overdue.
-	// On a slow network, the client waits longer.
+	// maxSilence is how long the stream's member may take to respond before the response is
+	// overdue. On a slow network, the client waits longer.
 	maxSilence = 400 * time.Millisecond
 
 	// maxLag is how long the member may lag behind the cluster before the client requests a
-	// progress notification. With this value and maxQuiet, the client leaves an unresponsive or
+	// progress notification. With this value and maxSilence, the client leaves an unresponsive or
 	// lagging member within a second of learning of a new revision.
 	maxLag = 400 * time.Millisecond
 
