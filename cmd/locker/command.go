@@ -177,7 +177,7 @@ func (in *invocation) withName(args []string, f func(c *connect.Conn, name strin
 		return err
 	}
 
-	c, err := in.Connect(context.Background(), connect.ReadTTL)
+	c, err := in.Connect(context.Background(), connect.NoLocksTTL)
 	if err != nil {
 		return err
 	}

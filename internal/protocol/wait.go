@@ -154,7 +154,7 @@ func (c *Client) explainWait(
 
 	// An obstacle that cleared before w began to wait doesn't count. One that cleared just before
 	// the caller gave up still does.
-	obstacle := c.blameHolder(outer, w.Met(status.Obstacle))
+	obstacle := c.blameHolder(outer, w.Encountered(status.Obstacle))
 	obstacle.Err = c.etcd.LastErr()
 
 	// A queued client waits through an outage, so the caller's timeout alone wouldn't reveal one.

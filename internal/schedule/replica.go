@@ -64,8 +64,8 @@ func (r Replica) next(t time.Time) time.Time {
 	return time.Time{}
 }
 
-// At adjusts the replica to a wall clock that may have been set back.
-func (r Replica) At(now time.Time) Replica {
+// AdjustToClock adjusts the replica to a wall clock that may have been set back.
+func (r Replica) AdjustToClock(now time.Time) Replica {
 	// What has already happened can't be in the future.
 	if now.Before(r.started) {
 		r.started = now

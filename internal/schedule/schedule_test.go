@@ -47,7 +47,7 @@ func (s *store) read() (record keys.Record, revision int64) {
 // decide returns a replica's decision. Unless the replica is just waiting, it rereads the record
 // first.
 func (s *store) decide(r *Replica, now time.Time) Decision {
-	*r = r.At(now)
+	*r = r.AdjustToClock(now)
 	if d := r.Decide(now); d.Action == Wait {
 		return d
 	}
@@ -105,9 +105,9 @@ func TestReview_ClockSetBack(t *testing.T) {
 	r := New(at(day, 9*time.Hour), epoch)
 	s.serve(&r, 0, 3*time.Hour)
 	now := epoch.Add(3*time.Hour - time.Minute)
-	require.Equal(t, Wait, r.At(now).Decide(now).Action)
+	require.Equal(t, Wait, r.AdjustToClock(now).Decide(now).Action)
 	now = now.Add(-2 * time.Hour)
-	require.Equal(t, Read, r.At(now).Decide(now).Action)
+	require.Equal(t, Read, r.AdjustToClock(now).Decide(now).Action)
 }
 
 // A schedule changes on Wednesday at 16:10. The next run is at the new schedule's next tick, even

@@ -16,10 +16,10 @@ func TestLastAttempt(t *testing.T) {
 	refused := status.Errorf(codes.Unavailable, "connection error: desc = %q", "transport: Error while dialing: dial tcp 127.0.0.1:1: connect: connection refused")
 	unknown := status.Errorf(codes.Unavailable, "last connection error: connection error: desc = %q", `transport: authentication handshake failed: x509: not valid for "etcd"`)
 	for want, err := range map[string]error{
-		"dial tcp 127.0.0.1:1: connect: connection refused": After(ErrNoAnswer, refused),
-		`x509: not valid for "etcd"`:                        After(ErrNoAnswer, unknown),
-		"etcdserver: no leader":                             After(ErrNoAnswer, status.Error(codes.Unavailable, "etcdserver: no leader")),
-		"the first":                                         fmt.Errorf("lock: %w", After(ErrNoAnswer, fmt.Errorf("wait: %w", After(context.Canceled, errors.New("the first"))))),
+		"dial tcp 127.0.0.1:1: connect: connection refused": WithLastAttempt(ErrNoAnswer, refused),
+		`x509: not valid for "etcd"`:                        WithLastAttempt(ErrNoAnswer, unknown),
+		"etcdserver: no leader":                             WithLastAttempt(ErrNoAnswer, status.Error(codes.Unavailable, "etcdserver: no leader")),
+		"the first":                                         fmt.Errorf("lock: %w", WithLastAttempt(ErrNoAnswer, fmt.Errorf("wait: %w", WithLastAttempt(context.Canceled, errors.New("the first"))))),
 	} {
 		require.EqualError(t, LastAttempt(err), want)
 		require.ErrorContains(t, err, want)
@@ -44,14 +44,14 @@ func TestClassify_KnowsTheErrorsOfEtcd(t *testing.T) {
 			status.Error(codes.Unavailable, "etcdserver: rpc not supported for learner"),
 			errors.New("etcdserver: no leader"), rpctypes.ErrNotCapable,
 		},
-		{false, false}: {rpctypes.ErrNoSpace, rpctypes.ErrGRPCCorrupt, ErrConnClosed, After(ErrNoAnswer, ErrConnClosed), status.Error(codes.ResourceExhausted, "out of memory")},
+		{false, false}: {rpctypes.ErrNoSpace, rpctypes.ErrGRPCCorrupt, ErrConnClosed, WithLastAttempt(ErrNoAnswer, ErrConnClosed), status.Error(codes.ResourceExhausted, "out of memory")},
 		{false, true}: {
 			rpctypes.ErrTimeout, rpctypes.ErrTimeoutDueToLeaderFail, rpctypes.ErrTimeoutDueToConnectionLost,
 			rpctypes.ErrTimeoutWaitAppliedIndex, rpctypes.ErrLeaderChanged, rpctypes.ErrStopped, rpctypes.ErrUnhealthy,
 			status.Error(codes.Unavailable, "error reading from server: EOF"), status.Error(codes.Internal, "stream terminated"),
 			status.Error(codes.Canceled, "grpc: the client connection is closing"), status.Error(codes.DeadlineExceeded, "by the server"),
 			context.DeadlineExceeded, context.Canceled, errors.New("etcdserver: raft proposal dropped"),
-			ErrStaleLeader, Pending(rpctypes.ErrTooManyRequests), ErrTooLate, After(ErrNoAnswer, rpctypes.ErrInvalidAuthToken),
+			ErrStaleLeader, Pending(rpctypes.ErrTooManyRequests), ErrTooLate, WithLastAttempt(ErrNoAnswer, rpctypes.ErrInvalidAuthToken),
 		},
 	} {
 		for _, err := range errs {

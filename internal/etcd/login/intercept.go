@@ -121,7 +121,7 @@ func loginError(ctx context.Context, err error) error {
 
 	// Keep only the text, because clientv3 would replace an error that has a gRPC status with the
 	// context's error.
-	return failure.After(cause, errors.New(last.Error()))
+	return failure.WithLastAttempt(cause, errors.New(last.Error()))
 }
 
 // Explain is a gRPC interceptor that turns etcd's error for a user without a password into

@@ -176,7 +176,7 @@ func (s *Session) respondsWithoutAuthToken() bool {
 
 // respondsToEmptyLogin reports whether a member processes a login without a user name.
 func (s *Session) respondsToEmptyLogin(ctx context.Context, route *member.Route) bool {
-	s.config.Members.Sent() // for the statistics
+	s.config.Members.CountSent() // for the statistics
 	_, err := route.Auth.Authenticate(ctx, &pb.AuthenticateRequest{}, grpc.WaitForReady(true))
 	if err == nil {
 		return true

@@ -71,9 +71,9 @@ func (r *responseTracker) Failed(err error) {
 	r.lastErr = err
 }
 
-// Learn updates the latency estimates with one response time. delay is what [Set.Delay] returned
+// RecordLatency updates the latency estimates with one response time. delay is what [Set.Delay] returned
 // when the request was sent.
-func (r *responseTracker) Learn(took, delay time.Duration) {
+func (r *responseTracker) RecordLatency(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -159,8 +159,8 @@ func (r *responseTracker) HasHeard() bool {
 	return !r.lastResponse.IsZero() || !r.lastProbeResponse.IsZero()
 }
 
-// Pipeline estimates how many etcd commits fit into one network round trip.
-func (r *responseTracker) Pipeline() int {
+// CommitsPerRoundTrip estimates how many etcd commits fit into one network round trip.
+func (r *responseTracker) CommitsPerRoundTrip() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 

@@ -114,7 +114,7 @@ func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, mode prob
 			attemptCtx = clientv3.WithRequireLeader(ctx)
 		}
 
-		s.Sent() // for Stats
+		s.CountSent() // for Stats
 		reply, err := s.config.Probe(attemptCtx, route)
 		err = failure.Error(err)
 		if failure.WrongEndpoint(err) {

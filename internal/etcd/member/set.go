@@ -242,11 +242,11 @@ func (s *Set) await(ctx context.Context, ready func() bool) bool {
 	}
 }
 
-// Sent counts a message for [Set.Stats].
-func (s *Set) Sent() { s.requests.Add(1) }
+// CountSent counts a message for [Set.Stats].
+func (s *Set) CountSent() { s.requests.Add(1) }
 
-// Resent records that a message counted by [Set.Sent] repeats one that is still in flight.
-func (s *Set) Resent() { s.resends.Add(1) }
+// CountResent records that a message counted by [Set.CountSent] repeats one that is still in flight.
+func (s *Set) CountResent() { s.resends.Add(1) }
 
 // Stats returns the number of messages, including probes, and how many of them were resends.
 func (s *Set) Stats() (requests, resends int64) { return s.requests.Load(), s.resends.Load() }

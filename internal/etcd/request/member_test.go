@@ -50,7 +50,7 @@ func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
 
 			c := connect(t, dial.FromClient(cli), ttl)
 			for range 10 { // no request is overdue
-				c.Learn(time.Minute, time.Minute)
+				c.RecordLatency(time.Minute, time.Minute)
 			}
 			c.Responded()
 			r := c.txn(within(10*time.Second), &pb.TxnRequest{})

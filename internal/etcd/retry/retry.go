@@ -176,7 +176,7 @@ func (r *request[T]) begin(resends int) (member.Message, error) {
 // the attempt to ask a member without an etcd leader to reject it.
 func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value T, resent bool, err error) {
 	members := r.Members
-	members.Sent()           // for the statistics
+	members.CountSent()      // for the statistics
 	delay := members.Delay() // the estimate from before the request, by which Learn caps outliers
 	watchdog := members.Expect(m, func(backstop bool) { r.resend(m, backstop) })
 
@@ -191,8 +191,8 @@ func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value
 	// A login is much slower than other requests, so it would distort the latency estimates.
 	took := time.Since(m.Sent)
 	if err == nil && !m.Kind.IsLogin() {
-		members.Learn(took, delay)     // for the whole cluster
-		members.Measure(m.Route, took) // for this route
+		members.RecordLatency(took, delay) // for the whole cluster
+		members.Measure(m.Route, took)     // for this route
 	}
 
 	resent = watchdog.Stop()
@@ -219,8 +219,8 @@ func (r *request[T]) settle(route *member.Route, value T, err error) (retry bool
 
 	retry = r.record(route, value, err)
 	if retry {
-		r.Members.Failed(err)  // lets other requests explain their timeouts
-		r.Members.Recover(err) // reconnects, and may probe the members
+		r.Members.Failed(err)       // lets other requests explain their timeouts
+		r.Members.PrepareRetry(err) // reconnects, and may probe the members
 	}
 	return retry
 }
@@ -293,7 +293,7 @@ func (r *request[T]) resend(earlier member.Message, backstop bool) {
 		return // the request is finished, or has reached its limit
 	}
 
-	r.Members.Resent()
+	r.Members.CountResent()
 	r.resendTasks.Go(func() { r.run(earlier.Resends + 1) })
 }
 
@@ -315,7 +315,7 @@ func (r *request[T]) failIfUnfinished() {
 	}
 
 	var zero T
-	err := failure.After(context.Cause(r.ctx), r.lastErr)
+	err := failure.WithLastAttempt(context.Cause(r.ctx), r.lastErr)
 	r.finishLocked(zero, err)
 }
 

@@ -170,7 +170,7 @@ func judge(j job.Job, now time.Time, within time.Duration) (status Status, text 
 	if failing := j.Failing(); failing != "" {
 		text += ", " + failing
 	}
-	if j.Denied > 0 {
+	if j.NumDeniedKeys > 0 {
 		text += " (" + missingPermission(j) + ")"
 	}
 	return status, text
@@ -209,7 +209,7 @@ func judgeLastSuccess(j job.Job, now time.Time, within time.Duration) (Status, s
 // missingPermission describes the first key of a job's record that the user may not read, and how
 // that affects the result.
 func missingPermission(j job.Job) string {
-	key := keys.OfJob(j.Name)[keys.RecordKeys-j.Denied]
+	key := keys.OfJob(j.Name)[keys.RecordKeys-j.NumDeniedKeys]
 	effect := "failures are not shown"
 	if key == keys.Run(j.Name) {
 		effect = "age is measured from the tick"

@@ -126,11 +126,11 @@ func TestJobs_ManyLate(t *testing.T) {
 }
 
 func TestJobs_MissingPermission(t *testing.T) {
-	j := job.Job{Name: "db", Record: tickOnly(day), Denied: 2}
+	j := job.Job{Name: "db", Record: tickOnly(day), NumDeniedKeys: 2}
 	const says = "no permission to read db/.once/run, so age is measured from the tick; grant access to the prefix db/.once"
 	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), says)
 	require.Contains(t, Metrics([]job.Job{j}, now, 0), "\n# "+says+"\n")
-	j.Denied = 1
+	j.NumDeniedKeys = 1
 	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), "no permission to read db/.once/status")
 }
 

@@ -18,8 +18,8 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcd"
 )
 
-// ReadTTL is the TTL that commands pass to [Settings.Connect] if they acquire no locks.
-const ReadTTL = 0
+// NoLocksTTL is the TTL that commands pass to [Settings.Connect] if they acquire no locks.
+const NoLocksTTL = 0
 
 // A Conn is an open connection to etcd.
 type Conn struct {

@@ -28,7 +28,7 @@ func TestExplain_NoEndpoints(t *testing.T) {
 	require.ErrorContains(t, err, "that the cluster has quorum")
 	require.NotContains(t, err.Error(), "go run -C tests")
 
-	rejected := etcd.After(locker.ErrNoAnswer, errors.New("certificate required"))
+	rejected := etcd.WithLastAttempt(locker.ErrNoAnswer, errors.New("certificate required"))
 	err = (&Settings{endpoints: "a:1,b:2"}).Explain(fmt.Errorf("wait for lock: %w", rejected))
 	require.EqualError(t, err, "etcd is not responding at a:1,b:2: certificate required")
 }

@@ -23,7 +23,7 @@ const (
 	Unreachable  = 69  // etcd is unreachable or not responding
 	Other        = 70  // any other error
 	Lost         = 74  // the lock was lost or nearly lost; the command was killed or never started
-	Denied       = 75  // another client holds the lock
+	Busy         = 75  // another client holds the lock
 	NoPermission = 77  // authentication failed or permission was denied
 	NotRun       = 126 // the command cannot be executed, as in a shell
 	NoCommand    = 127 // the command was not found, as in a shell
@@ -58,8 +58,8 @@ func HasMessage(err error) bool {
 	return true
 }
 
-// Urgent reports whether a signal is a request to exit. running is whether the command is running.
-func Urgent(s os.Signal, running bool) bool {
+// IsExitRequest reports whether a signal is a request to exit. running is whether the command is running.
+func IsExitRequest(s os.Signal, running bool) bool {
 	switch s {
 	case syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT:
 		return true
@@ -119,7 +119,7 @@ func StatusOf(err error) int {
 	case errors.Is(err, locker.ErrNoAnswer):
 		return Unreachable
 	case errors.As(err, new(locker.LockDenied)):
-		return Denied
+		return Busy
 	case errors.Is(err, rpctypes.ErrPermissionDenied),
 		errors.Is(err, rpctypes.ErrAuthFailed),
 		errors.Is(err, rpctypes.ErrUserEmpty),

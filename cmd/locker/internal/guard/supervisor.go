@@ -123,7 +123,7 @@ func (s *supervisor) readOrders(now time.Duration) {
 // processes that still work for the command.
 func (s *supervisor) pass(signal syscall.Signal, now time.Duration) {
 	s.child.pass(signal)
-	if !exit.Urgent(signal, s.child.running) {
+	if !exit.IsExitRequest(signal, s.child.running) {
 		return
 	}
 

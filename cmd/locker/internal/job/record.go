@@ -14,9 +14,9 @@ type Job struct {
 	Name string
 	keys.Record
 
-	// Denied is how many of the record's keys the user may not read, counting back from the last
+	// NumDeniedKeys is how many of the record's keys the user may not read, counting back from the last
 	// key.
-	Denied int
+	NumDeniedKeys int
 }
 
 // Parse returns the job that the keys in kvs describe. ok is false if its tick key belongs to

@@ -180,7 +180,7 @@ func TestChangeIfUnmodified_Duplicate(t *testing.T) {
 		for range 2 {
 			require.NoError(t, changeIfUnmodified(s.operator, h, keys.Put("job", "operator", own)))
 		}
-		require.Equal(t, exit.Denied, exit.StatusOf(changeIfUnmodified(s.operator, h, keys.Put("job", "another operator", h.Lease))))
-		require.Equal(t, exit.Denied, exit.StatusOf(Delete(s.operator, h)))
+		require.Equal(t, exit.Busy, exit.StatusOf(changeIfUnmodified(s.operator, h, keys.Put("job", "another operator", h.Lease))))
+		require.Equal(t, exit.Busy, exit.StatusOf(Delete(s.operator, h)))
 	})
 }

@@ -81,7 +81,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	value := "locker release on " + proc.Name(os.Getpid())
 	overwrite := func(key string) *pb.RequestOp { return keys.Put(key, value, tempLease) }
 	err = changeAll(c, holders, overwrite)
-	if exit.StatusOf(err) == exit.Denied {
+	if exit.StatusOf(err) == exit.Busy {
 		// All the holders have changed, so no key uses the lease. After any other error, a key may,
 		// and revoking the lease would free the lock too early.
 		c.Etcd.Revoke(requestLimit(c), tempLease) // if this fails, the lease expires by itself
@@ -129,7 +129,7 @@ func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.
 		switch {
 		case err == nil:
 			applied = true
-		case exit.StatusOf(err) == exit.Denied: // this holder changed, but other readers may remain
+		case exit.StatusOf(err) == exit.Busy: // this holder changed, but other readers may remain
 			holderChangedErr = err
 		default:
 			return err
@@ -204,7 +204,7 @@ func postponeSignals(maxWait time.Duration) (restore func() error) {
 func HolderChangedError(h state.Holder) error {
 	name := cmp.Or(h.RWLock, h.Name)
 	return exit.Failure{
-		Status: exit.Denied,
+		Status: exit.Busy,
 		Text:   fmt.Sprintf("%s was not released because its holder has changed", show.Text(name)),
 	}
 }

@@ -40,7 +40,7 @@ func TestDetached_NewHolder(t *testing.T) {
 		require.NoError(t, Detached(c, old))
 		next := detach(t, server, c)
 		err := Detached(c, old)
-		require.Equal(t, exit.Denied, exit.StatusOf(err))
+		require.Equal(t, exit.Busy, exit.StatusOf(err))
 		require.EqualError(t, err, "doc was not released because its holder has changed")
 		_, err = c.Locks.Extend(t.Context(), "doc", next.Token)
 		require.NoError(t, err)

@@ -42,10 +42,10 @@ func TestAcquirer_Detached(t *testing.T) {
 		run := acquirer{
 			held:    &held{Conn: new(connect.Settings).NewConn(server.NewClient()), lockCtx: context.Background()},
 			waitCtx: t.Context(), announcer: &announcer{disabled: true}, names: []string{"job"},
-			opts: Options{value: "cron", try: true, busyStatus: exit.Denied, names: []string{"job"}},
+			opts: Options{value: "cron", try: true, busyStatus: exit.Busy, names: []string{"job"}},
 		}
 		err = run.Wait(0)
-		require.Equal(t, exit.Denied, exit.StatusOf(err))
+		require.Equal(t, exit.Busy, exit.StatusOf(err))
 		require.Regexp(t, `^job is held by ops, detached, expires in 1m\d\ds$`, err.Error())
 
 		_, err = server.Etcd().Put(t.Context(), keys.Tick("job"), "1999-01-01T00:00:00Z")

@@ -100,7 +100,7 @@ func runCleanup[T any](h *held, f func() T) (result T, returned bool) {
 		case <-h.cleanupExpired:
 			return result, false
 		case s := <-h.signals:
-			if exit.Urgent(s, false /* command is running */) {
+			if exit.IsExitRequest(s, false /* command is running */) {
 				h.hurryCleanup = true
 			}
 		}

@@ -224,7 +224,7 @@ func (h *held) record(u keys.Update) error {
 	// A record has RecordKeys keys, and h.job.Denied counts those at its end that the user may not
 	// read. Start with the others, and drop the last one whenever etcd denies the write. The first
 	// key holds the tick, so it can't be dropped.
-	for numKeys := keys.RecordKeys - h.job.Denied; ; numKeys-- {
+	for numKeys := keys.RecordKeys - h.job.NumDeniedKeys; ; numKeys-- {
 		puts := u.Puts(h.job.Name, numKeys)
 		if len(puts) == 0 {
 			return nil // the update changes none of the remaining keys

@@ -163,7 +163,7 @@ func (h *held) forwardSignal(g *guard.Process, s os.Signal) {
 	}
 
 	g.Pass(s.(syscall.Signal))
-	if exit.Urgent(s, true /* command is running */) {
+	if exit.IsExitRequest(s, true /* command is running */) {
 		h.hurryCleanup = true
 	}
 }

@@ -21,7 +21,7 @@ func reportUnstartable(settings *connect.Settings, o Options) {
 		return // not a job
 	}
 
-	c, err := settings.Connect(context.Background(), connect.ReadTTL)
+	c, err := settings.Connect(context.Background(), connect.NoLocksTTL)
 	if err != nil {
 		return
 	}

@@ -52,7 +52,7 @@ func (h Holder) String() string {
 
 // Label returns the lock's display name, which is the same for all its readers.
 func (h Holder) Label() string {
-	if h.RWLock != "" && !h.IsPlain() {
+	if h.RWLock != "" && !h.HasNoLease() {
 		return h.RWLock
 	}
 	return h.Name
@@ -177,9 +177,9 @@ func shownDoor(door keys.Holder, firstReaderToken int64) keys.Holder {
 	return door
 }
 
-// IsPlain reports whether the lock's key has no lease, in which case no client holds the lock and
+// HasNoLease reports whether the lock's key has no lease, in which case no client holds the lock and
 // none can acquire it.
-func (h Holder) IsPlain() bool { return h.Token != 0 && h.Lease == 0 }
+func (h Holder) HasNoLease() bool { return h.Token != 0 && h.Lease == 0 }
 
 // IsDetached reports whether the lock is detached: no client renews it or watches it, and its value
 // only names the client that acquired it.

@@ -118,7 +118,7 @@ func readJobs(ctx context.Context, c *connect.Conn, keyCount int, names ...strin
 				keys.Tick(name))
 			return nil, exit.Failure{Status: exit.Other, Text: text}
 		}
-		j.Denied = keys.RecordKeys - keyCount
+		j.NumDeniedKeys = keys.RecordKeys - keyCount
 		jobs[i] = j
 	}
 	return jobs, nil

@@ -120,7 +120,7 @@ func TestJobs_MissingPermissions(t *testing.T) {
 		jobs, err := Jobs(t.Context(), c, names...)
 		require.NoError(t, err)
 		for denied, j := range jobs {
-			require.Equal(t, denied, j.Denied, j.Name)
+			require.Equal(t, denied, j.NumDeniedKeys, j.Name)
 			require.True(t, j.HasSucceeded(), j.Name)
 			require.Equal(t, denied < 2, j.Success.Value == "v", j.Name)
 		}
@@ -128,7 +128,7 @@ func TestJobs_MissingPermissions(t *testing.T) {
 
 		jobs, err = Jobs(t.Context(), c, "all", "no-status")
 		require.NoError(t, err)
-		require.Zero(t, jobs[0].Denied, "two jobs are the smallest batch")
+		require.Zero(t, jobs[0].NumDeniedKeys, "two jobs are the smallest batch")
 
 		_, err = Jobs(t.Context(), c, "all", "nothing")
 		require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)

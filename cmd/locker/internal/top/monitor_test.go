@@ -55,7 +55,7 @@ func TestMonitor_Outage(t *testing.T) {
 			r := newRig(t, server, "")
 			require.Contains(t, r.after(2*time.Second), "|0 held")
 			server.Freeze()
-			r.conn.Etcd.ReadWatched()
+			r.conn.Etcd.PromptReread()
 			require.Regexp(t, `^STALE for \d+s\|0 held, 0 waiting\|etcd is not responding`, r.after(outage))
 			server.Restart()
 			require.NoError(t, other.Lock("a", "web", nil).Err)

@@ -112,7 +112,7 @@ func compareRows(a, b *row) int {
 // key is added to its row.
 func classify(h state.Holder) (id rowID, isReplica bool) {
 	switch {
-	case h.IsPlain(): // the key has no lease
+	case h.HasNoLease(): // the key has no lease
 		id = rowID{name: h.Name, kind: blocked}
 	case h.RWLock != "":
 		id = rowID{name: h.RWLock, kind: rwLock}

@@ -22,7 +22,7 @@ const frameInterval = time.Second
 
 // Run shows the locks and jobs that pattern selects until the user quits. See [state.Select].
 func Run(settings *connect.Settings, pattern string) error {
-	conn, err := settings.Connect(context.Background(), connect.ReadTTL)
+	conn, err := settings.Connect(context.Background(), connect.NoLocksTTL)
 	if err != nil {
 		return err
 	}
