@@ -40,8 +40,8 @@ func (o Obstacle) Or(earlier Obstacle) Obstacle {
 	return earlier
 }
 
-// Encountered returns the obstacle that w ran into during its wait. That is o, or the zero Obstacle if o
-// was cleared before w began to wait.
+// Encountered returns the obstacle that w ran into during its wait. That is o, or the zero Obstacle
+// if o was cleared before w began to wait.
 func (w *Waiter) Encountered(o Obstacle) Obstacle {
 	if !o.Taken && o.Cleared.Before(w.calledAt) {
 		return Obstacle{}

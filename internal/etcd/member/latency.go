@@ -71,8 +71,8 @@ func (r *responseTracker) Failed(err error) {
 	r.lastErr = err
 }
 
-// RecordLatency updates the latency estimates with one response time. delay is what [Set.Delay] returned
-// when the request was sent.
+// RecordLatency updates the latency estimates with one response time. delay is what [Set.Delay]
+// returned when the request was sent.
 func (r *responseTracker) RecordLatency(took, delay time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

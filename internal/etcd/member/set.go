@@ -55,8 +55,8 @@ type Set struct {
 
 	responseTracker // guards itself; embedded, so that its exported methods are Set's
 
-	requests atomic.Int64 // calls to Sent
-	resends  atomic.Int64 // calls to Resent
+	requests atomic.Int64 // calls to CountSent
+	resends  atomic.Int64 // calls to CountResent
 
 	mu      sync.Mutex    // guards the fields below, and some fields of Route
 	changed chan struct{} // closed and replaced when a route's health changes
@@ -245,7 +245,8 @@ func (s *Set) await(ctx context.Context, ready func() bool) bool {
 // CountSent counts a message for [Set.Stats].
 func (s *Set) CountSent() { s.requests.Add(1) }
 
-// CountResent records that a message counted by [Set.CountSent] repeats one that is still in flight.
+// CountResent records that a message counted by [Set.CountSent] repeats one that is still in
+// flight.
 func (s *Set) CountResent() { s.resends.Add(1) }
 
 // Stats returns the number of messages, including probes, and how many of them were resends.

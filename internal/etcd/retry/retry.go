@@ -67,7 +67,7 @@ type Result[T any] struct {
 // every endpoint has returned it.
 //
 // If the limit is reached, Err is [failure.ErrNoAnswer] or the context's cause, combined with the
-// last transient error; see [failure.After].
+// last transient error; see [failure.WithLastAttempt].
 //
 // The first call runs on the caller's goroutine, so Do starts no goroutine while the cluster is
 // healthy.
@@ -177,7 +177,7 @@ func (r *request[T]) begin(resends int) (member.Message, error) {
 func (r *request[T]) attempt(m member.Message, first, requireLeader bool) (value T, resent bool, err error) {
 	members := r.Members
 	members.CountSent()      // for the statistics
-	delay := members.Delay() // the estimate from before the request, by which Learn caps outliers
+	delay := members.Delay() // from before the request, for RecordLatency to cap outliers
 	watchdog := members.Expect(m, func(backstop bool) { r.resend(m, backstop) })
 
 	// A first attempt that is soon overdue relies on the probes to detect a missing etcd leader.

@@ -7,7 +7,8 @@
 //
 // A job's record has three keys, in this order: tick (the last completed tick), run (when the last
 // successful run began and ended) and status (failures and the next tick). A user may have
-// permission for only the first one or two. [job.Job.Denied] is the number of remaining keys.
+// permission for only the first one or two. [job.Job.NumDeniedKeys] is the number of remaining
+// keys.
 package check
 
 import (

@@ -32,7 +32,7 @@ func Metrics(jobs []job.Job, now time.Time, within time.Duration) string {
 	// A user who may read only a job's tick can't tell when its run finished. Warn in a comment,
 	// because cron would mail standard error after every run.
 	for _, j := range jobs {
-		onlyTick := j.NumDeniedKeys >= keys.RecordKeys-1 // all the record's keys but the first are denied
+		onlyTick := j.NumDeniedKeys >= keys.RecordKeys-1 // all keys but the first are denied
 		if onlyTick {
 			text.WriteString("# " + missingPermission(j) + "\n")
 		}

@@ -58,7 +58,8 @@ func HasMessage(err error) bool {
 	return true
 }
 
-// IsExitRequest reports whether a signal is a request to exit. running is whether the command is running.
+// IsExitRequest reports whether a signal is a request to exit. running is whether the command is
+// running.
 func IsExitRequest(s os.Signal, running bool) bool {
 	switch s {
 	case syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGABRT:

@@ -14,8 +14,8 @@ type Job struct {
 	Name string
 	keys.Record
 
-	// NumDeniedKeys is how many of the record's keys the user may not read, counting back from the last
-	// key.
+	// NumDeniedKeys is how many of the record's keys the user may not read, counting back from the
+	// last key.
 	NumDeniedKeys int
 }
 

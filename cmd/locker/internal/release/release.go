@@ -6,7 +6,7 @@
 // lease.
 //
 // A holder's Token is the ModRevision of its key, or 0 if the key doesn't exist. The status
-// [exit.Denied] means that the key has changed since it was read, and so was left alone.
+// [exit.Busy] means that the key has changed since it was read, and so was left alone.
 package release
 
 import (

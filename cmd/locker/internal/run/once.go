@@ -221,7 +221,7 @@ func (h *held) record(u keys.Update) error {
 	// A fencing token is the ModRevision of the lock's key.
 	stillHeld := []*pb.Compare{keys.Unchanged(keyOf(lock), lock.Token)}
 
-	// A record has RecordKeys keys, and h.job.Denied counts those at its end that the user may not
+	// A record has RecordKeys keys, and NumDeniedKeys counts those at its end that the user may not
 	// read. Start with the others, and drop the last one whenever etcd denies the write. The first
 	// key holds the tick, so it can't be dropped.
 	for numKeys := keys.RecordKeys - h.job.NumDeniedKeys; ; numKeys-- {

@@ -177,8 +177,8 @@ func shownDoor(door keys.Holder, firstReaderToken int64) keys.Holder {
 	return door
 }
 
-// HasNoLease reports whether the lock's key has no lease, in which case no client holds the lock and
-// none can acquire it.
+// HasNoLease reports whether the lock's key has no lease, in which case no client holds the lock
+// and none can acquire it.
 func (h Holder) HasNoLease() bool { return h.Token != 0 && h.Lease == 0 }
 
 // IsDetached reports whether the lock is detached: no client renews it or watches it, and its value
