@@ -18,7 +18,7 @@ const (
 	maxSpareLead = time.Second
 
 	// defaultLimit stands in for a message's limit in a round that no overdue message has asked
-	// for. It keeps the stall well within the client's default timeout.
+	// for. It is just long enough for a [stall] of usualStall, and within the default timeout.
 	defaultLimit = 4 * time.Second
 )
 

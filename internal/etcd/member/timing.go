@@ -6,9 +6,10 @@ import "time"
 // and the CPU, or apply only after a member has responded, when any election is over.
 //
 // With a longer election timeout, what matters most is that the client's timeout and half of its
-// TTL outlast an election. If the constants stay as they are, an election merely causes needless
-// spare connections and canceled probes. To adapt them, raise electionTimeout, along with
-// [defaultLimit] and the TTL and timeout that TestDurations checks the waits against.
+// TTL outlast an election. If the constants stay as they are, an election causes needless spare
+// connections and canceled probes, and a timeout may not name the missing etcd leader. To adapt
+// them, raise electionTimeout, along with [defaultLimit] and the TTL and timeout in TestDurations.
+// The client then takes longer to replace dead connections, and to infer an election from silence.
 const (
 	// electionTimeout is the default of etcd's --election-timeout.
 	electionTimeout = time.Second
@@ -26,7 +27,8 @@ const (
 	etcdRequestTimeout = 5*time.Second + 2*electionTimeout
 
 	// probeTimeout limits a probe. It lets etcd give up first, because etcd before 3.7 counts a
-	// canceled request as a failed RPC. It also limits a stall, so [maxTurns] turns must fit in.
+	// canceled request as a failed RPC. It also ends the turns after a stall, the last of which
+	// begins after 3.5 times usualStall.
 	probeTimeout = etcdRequestTimeout + 3*time.Second
 
 	// staleAfter is the age at which the response to a probe says nothing about the present. Until
