@@ -162,7 +162,7 @@ type observer struct {
 // is no callback. ctx is the etcd client's context, through which package lockertest waits for that
 // goroutine. The prefix is stripped from keys to get lock names.
 func newObserver(ctx context.Context, callback *func(Event), prefix string) *observer {
-	if callback == nil || *callback == nil {
+	if callback == nil || *callback == nil { // no WithObserver option, or WithObserver(nil)
 		return nil
 	}
 

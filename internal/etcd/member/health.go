@@ -145,7 +145,7 @@ func (h health) afterProbeResponse(resp response) health {
 	}
 
 	if !resp.sent.After(h.lastResponse.sent) && h.silentSince.IsZero() {
-		return h // only the first response to a round is judged
+		return h // judge only the first response to a round, or one that ends a silence
 	}
 
 	h = h.withStrikesFor(resp)
@@ -177,7 +177,7 @@ func (h health) withStrikesFor(resp response) health {
 
 	default: // very late
 		h.strikes = readmitAfter
-		h.badSince = h.overtakenAt
+		h.badSince = h.overtakenAt // the silence counts toward the backoff in recheckInterval
 	}
 	return h
 }

@@ -80,7 +80,8 @@ func (r *responseTracker) RecordLatency(took, delay time.Duration) {
 	// The cap keeps a request that waited out an election from inflating the average.
 	sample := min(took, maxSampleRatio*delay)
 	if r.latency == 0 {
-		r.latency = sample / firstSmoothing // weighs more, so that the delay exceeds this sample
+		// The first sample weighs more than later ones, so that the delay exceeds it.
+		r.latency = sample / firstSmoothing
 	} else {
 		r.latency += (sample - r.latency) / clusterSmoothing
 	}

@@ -92,7 +92,7 @@ func (s *Set) startProbeLocked(route *Route, now time.Time, mode probeMode) {
 func (s *Set) recordLocked(route *Route, resp response, delay time.Duration) {
 	route.health = route.afterProbeResponse(resp)
 	for _, other := range s.routes {
-		other.health = other.afterOtherResponse(resp, delay)
+		other.health = other.afterOtherResponse(resp, delay) // no effect on the responding route
 	}
 
 	s.electedAt = later(s.electedAt, resp.electedAt)

@@ -84,6 +84,7 @@ func (h *health) recheckDue(lastRound, now time.Time) bool {
 		// no latency yet, although requests have gone elsewhere.
 		return h.latency == 0 && h.bypassedFor > 0
 	case recovering, silent:
+		// The interval grows with how long the trouble had lasted by the last round.
 		return now.Sub(lastRound) >= h.recheckInterval(lastRound)
 	default:
 		return false // not connected

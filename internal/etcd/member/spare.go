@@ -120,6 +120,8 @@ func (s *Set) trySpare(old, spare *Route, openedAt time.Time, connectTimeout tim
 	}
 
 	sent := time.Now() // the time that it took to connect isn't latency
+
+	// If there is no etcd leader, checkLeader lets a request that times out name that cause.
 	resp, err := s.probe(ctx, spare, sent, checkLeader)
 	if err != nil {
 		return false

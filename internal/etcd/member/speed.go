@@ -144,7 +144,7 @@ func (h *health) reminderDue(fastest time.Duration, now time.Time) reminder {
 		return remindByRequest // costs the caller almost nothing
 	case unused >= authTokenTTL:
 		return noReminder // it has probably forgotten the auth token already
-	case unused >= remindFarAfter && h.pendingProbes == 0:
+	case unused >= remindFarAfter && h.pendingProbes == 0: // a pending probe is a reminder too
 		return remindByProbe
 	default:
 		return noReminder
