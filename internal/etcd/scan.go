@@ -200,8 +200,8 @@ func (s scan) relistTxn(p page, candidates []*pb.RangeRequest) *pb.TxnRequest {
 		return &pb.TxnRequest{Compare: noneLeased, Failure: relist.Success}
 
 	case len(candidates) == 1:
-		// The candidate keys are adjacent. If they all have leases, return their values, which
-		// saves a round trip.
+		// The candidate keys are adjacent, and fetch has narrowed p to them. If they all have
+		// leases, return their values, which saves a round trip.
 		allLeased := p.compareLeasesWithZero(pb.Compare_NOT_EQUAL)
 		readValues := readTxn(candidates[0])
 		return &pb.TxnRequest{Compare: allLeased, Success: readValues.Success, Failure: relist.Success}

@@ -86,7 +86,7 @@ func (d *dialer) firstHop(ctx context.Context, address string) (hop, error) {
 
 	server := address
 	target := &url.URL{Scheme: "https", Host: address} // the scheme selects HTTPS_PROXY
-	proxy, _ := d.proxy(&http.Request{URL: target})
+	proxy, _ := d.proxy(&http.Request{URL: target})    // never fails for that scheme
 	if proxy != nil {
 		port := cmp.Or(proxy.Port(), "443") // as gRPC does
 		server = net.JoinHostPort(proxy.Hostname(), port)
@@ -119,6 +119,8 @@ func openTunnel(ctx context.Context, conn net.Conn, proxy *url.URL, address stri
 	}
 
 	req.Write(conn) // a failure surfaces in ReadResponse
+
+	// byteReader keeps the buffer from consuming etcd's data, which follows the response.
 	resp, err := http.ReadResponse(bufio.NewReader(byteReader{conn}), req)
 
 	interrupted := !stop()

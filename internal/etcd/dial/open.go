@@ -27,7 +27,7 @@ type opener struct {
 // scheme of their endpoint, unless the configuration's dial options set others.
 func newOpener(config clientv3.Config, transport credentials.TransportCredentials) *opener {
 	// Later options take precedence, so the configuration's own can override the transport.
-	config.TLS = nil
+	config.TLS = nil // the transport already has the TLS settings
 	withTransport := grpc.WithTransportCredentials(transport)
 	config.DialOptions = append([]grpc.DialOption{withTransport}, config.DialOptions...)
 

@@ -53,6 +53,8 @@ func Retry(
 	}
 	defer members.Drain(life) // etcd may count a canceled probe as a failed RPC
 
+	// Urgency times the resends by the caller's deadline, because the limit's is later. A member
+	// without an etcd leader must reject the login, which would otherwise hang.
 	sender := &retry.Sender{Members: members, Kind: member.RoundRobinLogin, Urgency: time.Until(deadline)}
 	limit := retry.Limit{
 		Ctx:      clientv3.WithRequireLeader(life),
@@ -90,7 +92,7 @@ func newRoundRobinSet(
 	probe := func(ctx context.Context, _ *member.Route) (member.Reply, error) {
 		read := &pb.RangeRequest{Key: []byte{0}, CountOnly: true}
 		err := invoke(ctx, "/etcdserverpb.KV/Range", read, &pb.RangeResponse{}, cc, grpc.WaitForReady(true))
-		return member.Reply{}, err
+		return member.Reply{}, err // a single route without a member ID counts as a proxy
 	}
 
 	return member.NewSet(member.Config{

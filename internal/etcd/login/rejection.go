@@ -125,6 +125,7 @@ func (s *Session) checkWithoutLogin(err error) error {
 	s.rejections++
 
 	// If nobody replaces the auth token, long-running calls must fail instead of retrying forever.
+	// The minimum period makes the retries last as long as those of clientv3.
 	if s.rejections >= maxRejections && time.Since(s.rejectedSince) >= minRejectionPeriod {
 		return err
 	}

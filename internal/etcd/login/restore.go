@@ -158,6 +158,7 @@ func (s *Session) respondsWith(authToken *AuthToken, timeout time.Duration) bool
 // respondsWithoutAuthToken reports whether any member responds in time to a login without a user
 // name, which needs a quorum but no auth token.
 func (s *Session) respondsWithoutAuthToken() bool {
+	// markRetried keeps the Retry interceptor from retrying these logins.
 	ctx, cancel := context.WithTimeout(markRetried(s.config.Life), checkTimeout)
 	defer cancel()
 

@@ -185,7 +185,7 @@ func (c *Conn) probe(ctx context.Context, route *member.Route) (member.Reply, er
 	}
 	if trustErr := c.Observe(header); trustErr != nil {
 		// The member has responded, so the probe hasn't failed, but the header can't be trusted.
-		return member.Reply{}, err
+		return member.Reply{}, err // err is nil
 	}
 	return member.Reply{Member: header.MemberId, Term: header.RaftTerm}, nil
 }

@@ -101,7 +101,7 @@ func (d *pauseDetector) lastPause() (began, ended time.Time) {
 		d.began = d.lastRunning
 		d.ended = now
 	}
-	d.lastRunning = now.Round(0) // strips the monotonic reading
+	d.lastRunning = now.Round(0) // strips the monotonic reading, which stops during a suspension
 	return d.began, d.ended
 }
 

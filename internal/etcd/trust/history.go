@@ -123,7 +123,7 @@ func (c *Checker) Observe(header *pb.ResponseHeader) error {
 // ObserveQuorum is like [Checker.Observe], but for the response to a request that went through
 // Raft, and was sent at the given [Moment]. etcd applies such a request after everything it has
 // already committed. A response with a lower revision than the Moment therefore proves a rollback,
-// which is reported to Config.OnDataLost.
+// which is reported to Config.OnDataLost. That is not an error, because the response is current.
 func (c *Checker) ObserveQuorum(sent Moment, header *pb.ResponseHeader) error {
 	if err := c.observeCluster(header.GetClusterId()); err != nil {
 		return err

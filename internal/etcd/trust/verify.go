@@ -150,7 +150,8 @@ func (c *Checker) checkLease(
 	resp, err := c.timeToLive(ctx, route, lease)
 	if err != nil {
 		if failure.AuthTokenRejected(err) {
-			c.checkID(ctx, route) // another cluster would reject it, and errors carry no ID
+			// Another cluster would reject the auth token, and errors carry no cluster ID.
+			c.checkID(ctx, route)
 		}
 		return
 	}

@@ -80,7 +80,7 @@ func (s *stream) supervise() {
 				Kind:  member.Watch,
 				Route: route,
 				Sent:  time.Now().Add(-waited),
-				Limit: maxLate,
+				Limit: maxLate, // how long the consumers can afford to wait
 			}
 			watchdog = s.watcher.conn.Expect(message, func(bool) { s.abandon(overdue) })
 		}
