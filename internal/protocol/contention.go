@@ -95,7 +95,7 @@ func (c *Client) hasWaiter(ctx context.Context, h *holds.Hold, prefix string, re
 	const wholeQueue = 0
 	for _, pageSize := range []int64{1, wholeQueue} {
 		res := c.etcd.Commit(c.etcd.Patiently(ctx), &pb.TxnRequest{
-			Success: []*pb.RequestOp{keys.Page(prefix, prefix, pageSize)},
+			Success: []*pb.RequestOp{keys.Page(prefix /* from */, prefix, pageSize)},
 		})
 		if res.Err != nil {
 			return false, res.Err

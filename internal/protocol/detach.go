@@ -161,7 +161,7 @@ func (c *Client) moveToNewLease(
 func (c *Client) undoDetach(g holds.Grant, newLease int64) {
 	// Release the lock under the client's own lease first, because after that no late request can
 	// move the key.
-	r := c.newRelease(c.etcd.Within(c.live), g, nil)
+	r := c.newRelease(c.etcd.Within(c.live), g, nil /* entry */)
 	r.finishLater() // blocks, and retries until etcd responds or the lease is given up
 
 	if newLease == 0 {
@@ -260,7 +260,7 @@ func (c *Client) Release(outer context.Context, name string, token int64) error 
 // readWithFirstWaiter returns a lock's key and the first entry in its queue. Either may be nil.
 func (c *Client) readWithFirstWaiter(limit etcd.Limit, name string) (lock, first *mvccpb.KeyValue, err error) {
 	r := c.etcd.Commit(limit, &pb.TxnRequest{
-		Success: []*pb.RequestOp{keys.Get(name), keys.EntryAfter(name, 0)},
+		Success: []*pb.RequestOp{keys.Get(name), keys.EntryAfter(name, 0 /* revision */)},
 	})
 	switch {
 	case errors.Is(r.Err, rpctypes.ErrPermissionDenied):

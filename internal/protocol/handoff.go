@@ -57,6 +57,7 @@ func (r *release) guessQueue(e *queue.Entry) {
 	}
 
 	// Other clients are probably waiting too, and a read costs etcd less than a failed transaction.
+	// It is sent alone because a batch with writes would take it through Raft.
 	read := readQueue(r.grant.Name)
 	read.GetRequestRange().Serializable = true // a stale result is good enough for a guess
 	res := r.client.etcd.CommitAlone(r.limit, &pb.TxnRequest{Success: []*pb.RequestOp{read}})
@@ -148,6 +149,7 @@ func (r *release) commit() etcd.Result {
 	case r.firstEntry == nil: // the queue seems empty
 		return r.client.etcd.CommitOrRead(r.limit, r.passOrDelete(), r.elseBranch())
 	default:
+		// The lock is contended, and CommitOrRead pays off only without contention.
 		txn := r.handoff(r.firstEntry, string(r.firstEntry.Value))
 		return r.client.etcd.Commit(r.limit, r.withElse(txn))
 	}

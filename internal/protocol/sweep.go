@@ -80,7 +80,7 @@ func (s *sweeper) isOurs(limit etcd.Limit, key string) bool {
 	names := s.client.names
 	name, _ := keys.LockOf(key)
 	if names.Knows(name) || names.Knows(keys.QueueOf(name)) {
-		return true // the client has used the name recently
+		return true // the client has recently used the name or, for a slot, its semaphore
 	}
 	if s.prevForeign[key] || s.prevRevision == 0 {
 		return false // the previous sweep found the key too, or there was no previous sweep

@@ -115,7 +115,7 @@ func (c *Client) await(limit etcd.Limit, name string, w *holds.Waiter) (*holds.H
 			return c.waitResult(o)
 		case <-limit.Ctx.Done():
 			err = context.Cause(limit.Ctx)
-		case <-c.open.Done():
+		case <-c.open.Done(): // limit.Ctx is the caller's own, so Close doesn't cancel it
 			err = context.Cause(c.open)
 		case <-timer.C:
 			extension := c.waitExtension(limit, name)
