@@ -66,7 +66,7 @@ func startChild(argv []string) (*child, error) {
 	})
 
 	// SIGTTOU would stop the guard, a background process, when it writes to the terminal or changes
-	// the foreground group.
+	// the foreground group. Ignore it only now, so that the command doesn't inherit that.
 	signal.Ignore(unix.SIGTTOU)
 	return c, err
 }

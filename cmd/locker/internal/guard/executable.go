@@ -34,6 +34,7 @@ func Executable(command string) (path string, err error) {
 	}
 	if _, err := lookPath(interpreter); err != nil {
 		if strings.HasSuffix(interpreter, "\r") {
+			// ErrNotExist makes NotRun choose the exit status for a missing command.
 			err = fmt.Errorf("script has Windows (CRLF) line endings: %w", fs.ErrNotExist)
 		}
 		return "", fmt.Errorf("%s: bad interpreter: %s: %w", path, show.Text(interpreter), err)

@@ -72,7 +72,7 @@ func (i *inbox) awaitDeadline() (deadline time.Duration, ok bool) {
 		if err != nil {
 			return 0, false // `locker run` has exited
 		}
-		if o.deadline == 0 || exit.IsExitRequest(o.signal, false /* command is running */) {
+		if o.deadline == 0 || exit.IsExitRequest(o.signal, false /* running */) {
 			return 0, false // the order is to kill the command, or asks it to exit
 		}
 		deadline = o.deadline

@@ -59,7 +59,8 @@ func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
 		return nil, fmt.Errorf("start guard process: %w", err)
 	}
 
-	// SIGTTOU would stop this process if it wrote to the terminal from the background.
+	// SIGTTOU would stop this process if it wrote to the terminal from the background. Ignore it
+	// only now, so that the guard and the command don't inherit that.
 	signal.Ignore(unix.SIGTTOU)
 
 	go func() {

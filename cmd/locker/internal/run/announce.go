@@ -176,7 +176,7 @@ type queueReader struct {
 func (r *queueReader) read(ctx context.Context) queueStatus {
 	holders, waiters, err := state.HoldersOf(ctx, r.conn, r.queue)
 	if err != nil || len(holders) == 0 || len(waiters) == 0 {
-		return queueStatus{}
+		return queueStatus{} // without a holder or a waiter, there is no wait to describe
 	}
 
 	holder := holders[0]

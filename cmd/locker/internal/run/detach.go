@@ -56,6 +56,8 @@ func (o *DetachOptions) complete(name, defaultValue string) error {
 
 	o.run.names = []string{name}
 	o.run.verbose = true // acquire is meant for CI services, which kill a job that prints nothing
+
+	// The wait keeps the default TTL, so that a waiter that crashes soon leaves the queue.
 	return o.run.completeFlags(defaultValue)
 }
 

@@ -100,7 +100,7 @@ func runCleanup[T any](h *held, f func() T) (result T, returned bool) {
 		case <-h.cleanupExpired:
 			return result, false
 		case s := <-h.signals:
-			if exit.IsExitRequest(s, false /* command is running */) {
+			if exit.IsExitRequest(s, false /* running */) {
 				h.hurryCleanup = true
 			}
 		}
@@ -143,7 +143,7 @@ func (h *held) release() (lost, releaseErr error) {
 			lost = err
 		} else if err != nil {
 			releaseErr = err
-			break // Close releases the others
+			break // Close releases the others, without waiting out a timeout for each
 		}
 	}
 

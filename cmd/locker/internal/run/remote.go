@@ -54,7 +54,7 @@ func remoteProgram(names []string) string {
 // isProgramPath distinguishes a path such as /usr/bin/ssh from a lock name such as /services/ssh.
 func isProgramPath(name string) bool {
 	dir := path.Base(path.Dir(name))
-	if slices.Contains([]string{"bin", "sbin", ".", ".."}, dir) {
+	if slices.Contains([]string{"bin", "sbin", ".", ".."}, dir) { // as in /bin/ssh or ./ssh
 		return true
 	}
 

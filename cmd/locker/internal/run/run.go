@@ -60,7 +60,9 @@ func runWithSignals(settings *connect.Settings, o Options, args []string) error 
 
 	// If the command cannot start, fail without waiting for the locks.
 	if _, err := guard.Executable(o.argv[0]); err != nil {
-		signal.Reset(unix.SIGINT) // there is nothing to clean up
+		// stopScriptOnInterrupt is catching SIGINT. There is nothing to clean up, so let Ctrl-C
+		// kill this program while it waits for etcd.
+		signal.Reset(unix.SIGINT)
 		reportUnstartable(settings, o)
 		return guard.NotRun(err)
 	}
@@ -163,7 +165,7 @@ func (h *held) forwardSignal(g *guard.Process, s os.Signal) {
 	}
 
 	g.Pass(s.(syscall.Signal))
-	if exit.IsExitRequest(s, true /* command is running */) {
+	if exit.IsExitRequest(s, true /* running */) {
 		h.hurryCleanup = true
 	}
 }

@@ -18,7 +18,7 @@ func (r *row) line(leases lifetimes, expanded bool, now time.Time) line {
 	renewed, unresponsive := renewal(r.leaseOwners(), leases)
 
 	var cells line
-	cells[nameColumn].text = show.Word(r.name)
+	cells[nameColumn].text = show.Word(r.name) // unlike a head, a text may be shortened
 	cells[holderColumn] = r.holderCell(unresponsive, expanded)
 	cells[waitingColumn] = r.waitingCell(now)
 	cells[renewedColumn].head = renewed
@@ -105,7 +105,7 @@ func (r *row) holderCell(unresponsive *client, expanded bool) cell {
 		return cell{head: named.role(), text: value}
 	case r.onlyReaders():
 		count = plural(n, "reader")
-	default: // readers, and a door that `locker release` has overwritten
+	default: // readers, and a door that counts as held because `locker release` overwrote it
 		count = plural(n, "holder")
 	}
 
@@ -122,6 +122,7 @@ func (r *row) shareCell(unresponsive *client) cell {
 	count := replicas
 	if r.partitions > 0 { // the total is known, and all partitions are selected
 		assigned := len(r.holders)
+		// Slots beyond the announced total can be held too, so avoid showing "5/4".
 		count = fmt.Sprintf("%d/%d", assigned, max(assigned, r.partitions))
 		if unresponsive == nil { // 80 columns have no room for both the replica count and a name
 			count += ", " + replicas

@@ -52,7 +52,7 @@ type keyboard struct {
 
 // decode returns the actions for the keys that input completes.
 func (k *keyboard) decode(input string, now time.Time) (actions []action) {
-	if now.Sub(k.last) > escapeTimeout {
+	if now.Sub(k.last) > escapeTimeout { // a lone Esc must not swallow a later key
 		k.pending = nil
 	}
 	k.last = now
@@ -63,7 +63,7 @@ func (k *keyboard) decode(input string, now time.Time) (actions []action) {
 		}
 
 		complete := completes(k.pending, b)
-		if len(k.pending) < maxSequence {
+		if len(k.pending) < maxSequence { // every binding is shorter, so the rest can be dropped
 			k.pending = append(k.pending, b)
 		}
 

@@ -98,7 +98,7 @@ func (t *leaseTable) store(batch []int64, read map[int64]state.Lifetime, err err
 	for _, id := range batch {
 		delete(updated, id)
 	}
-	maps.Copy(updated, read)
+	maps.Copy(updated, read) // a lease that stays off the screen is kept for only one round
 
 	t.lifetimes = updated
 	t.responded = now

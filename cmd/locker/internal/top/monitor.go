@@ -120,7 +120,8 @@ func (m *monitor) frame(v *view, width, height int) string {
 	m.checkHealth(v, now)
 	frame := v.frame(width, height, now)
 
-	// Drawing the frame has determined which rows are visible.
+	// Drawing the frame has determined which rows are visible. Their leases are polled first, and
+	// the others a few per round.
 	m.leases.setIDs(v.visibleLeases(), v.allLeases)
 	if !wasLoaded && m.shown.loaded() {
 		syncutil.Notify(m.firstRows) // makes pollLeases read their leases immediately

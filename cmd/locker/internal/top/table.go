@@ -56,7 +56,8 @@ var leastText = [numColumns]int{nameColumn: minName, holderColumn: 1, waitingCol
 // dropOrder lists the columns that a narrow screen can do without, the least important one first.
 var dropOrder = []int{lastRunColumn, heldColumn, waitingColumn, renewedColumn, holderColumn}
 
-// fit returns as much of the cell as fits into a number of terminal columns.
+// fit returns as much of the cell as fits into a number of terminal columns. The note is the first
+// part to be dropped.
 func (c cell) fit(columns int) string {
 	whole := c.head + c.note + c.text + c.tail
 	if show.Width(whole) <= columns {
@@ -120,7 +121,7 @@ func measure(lines []line, screenWidth int) (full, least layout) {
 	for _, cells := range lines {
 		for i, c := range cells {
 			head := show.Width(c.head)
-			text := min(show.Width(c.note+c.text), screenWidth)
+			text := min(show.Width(c.note+c.text), screenWidth) // no more can ever be shown
 			full[i] = max(full[i], head+text+show.Width(c.tail))
 
 			shortText := min(text, leastText[i])

@@ -53,6 +53,7 @@ func (t *timeline) put(kv *mvccpb.KeyValue, now moment) {
 
 	// A client that acquires the door may have to keep waiting, so its wait still counts from when
 	// it joined the queue. The deletion of its entry can be reported before or after this put.
+	// A handoff does both in one revision.
 	if keys.IsRW(key) {
 		entry := keys.Entry(key, kv.Lease)
 		if queued, ok := t.histories[entry]; ok {
@@ -85,8 +86,10 @@ func (t *timeline) delete(old *mvccpb.KeyValue, revision int64, kvs map[string]*
 	delete(t.histories, key)
 }
 
-// replace records the differences that a read found.
+// replace records the differences that a read found. They may be much older than now, so their
+// moments are not exact.
 func (t *timeline) replace(before, after map[string]*mvccpb.KeyValue, now time.Time) {
+	// The puts come first, because a door takes its waiting time from a deleted queue entry.
 	for key, kv := range after {
 		if old := before[key]; old == nil || old.ModRevision != kv.ModRevision {
 			t.put(kv, moment{at: now})

@@ -85,6 +85,7 @@ func (v *view) putTroubleFirst() {
 		}
 
 		switch {
+		// Checking len(leases) only saves the search when all holders are healthy.
 		case len(leases) > 0 && slices.ContainsFunc(r.leaseOwners(), isUnresponsive):
 			unresponsive = append(unresponsive, r)
 		case isFailing:
