@@ -67,7 +67,7 @@ func get(c *connect.Conn, name string, asJSON bool) error {
 		return err
 	}
 	if len(holders) == 0 {
-		return state.Hint(c, name, getErr) // suggests what the user may have meant
+		return state.Hint(c, name, getErr) // points to a semaphore or to similar names
 	}
 	for _, h := range holders {
 		if err := printValue(name, h, asJSON); err != nil {

@@ -85,7 +85,7 @@ func parseDays(text string) (total time.Duration, err error) {
 		total += d * part.factor
 	}
 
-	if strings.HasPrefix(text, "-") {
+	if strings.HasPrefix(text, "-") { // withDays captures the parts without the sign
 		total = -total
 	}
 	return total, nil

@@ -49,6 +49,7 @@ func parseConfig(text string) (assignments []assignment, err error) {
 
 		match := assignmentLine.FindStringSubmatch(line)
 		// A line that ends in == may be a base64 password, which must not be printed as a name.
+		// match[2] is the text after the first =.
 		if match == nil || match[2] == "=" {
 			return nil, fmt.Errorf("line %d is not of the form NAME=VALUE", number)
 		}

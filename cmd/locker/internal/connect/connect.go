@@ -45,7 +45,8 @@ func (c *Settings) Connect(ctx context.Context, ttl time.Duration) (*Conn, error
 		c.sharedConfig = shared
 	}
 
-	// The caller may raise DialTimeout between attempts. A negative one counts as unset.
+	// The caller may raise DialTimeout between attempts, to give a slow login more time. A negative
+	// one counts as unset.
 	config := *c.sharedConfig
 	config.DialTimeout = max(0, time.Duration(c.DialTimeout))
 
@@ -78,6 +79,8 @@ func (c *Settings) clientConfig() (*clientv3.Config, error) {
 	if !c.insecureTransport || impliesTLS {
 		config.TLS = &tls.Config{InsecureSkipVerify: c.skipVerify}
 	}
+
+	// UseCertificates builds on config.TLS, and rejects a key without a certificate.
 	if err := locker.UseCertificates(&config, c.cacert, c.cert, c.key); err != nil {
 		return nil, exit.Usagef("%v", err)
 	}
@@ -146,7 +149,7 @@ func (c *Settings) describeUnreachable(err error) string {
 	}
 
 	text += "; check the network and that the cluster has quorum"
-	if c.user != "" {
+	if c.user != "" { // a login may have timed out, and --dial-timeout extends its limit
 		text += "; if many clients authenticate at the same time, " +
 			"increase --dial-timeout (currently " + c.LoginTimeout().String() + ")"
 	}

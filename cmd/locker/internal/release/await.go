@@ -85,7 +85,7 @@ func awaitStop(client *etcd.Client, key string, lease int64, ttl time.Duration) 
 				slow := wasSlowToStop(time.Since(began), ttl, current)
 				time.Sleep(stopGrace)
 				granted, _, _ := client.TimeToLive(client.Within(ctx), lease)
-				stillLeased := granted > 0
+				stillLeased := granted > 0 // a failed read at worst omits a warning
 				return slow || stillLeased
 			}
 			last = current
@@ -118,5 +118,6 @@ func wasSlowToStop(took, ttl time.Duration, last state.Lifetime) bool {
 
 	// No key check was due, so the holder probably noticed the loss immediately, through its watch.
 	// It was slow if it took as long as `locker run` waits for processes that it cannot kill.
+	// After that wait it revokes its lease, so a longer delay must have another cause.
 	return took > killTimeout-pollInterval && took < killTimeout+slack
 }

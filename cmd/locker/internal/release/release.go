@@ -94,7 +94,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		fmt.Fprintln(os.Stderr,
 			"locker: waiting for the holder to notice the loss; the lock will be free within", maxWait)
 	}
-	awaitAll(c, holders[0].Name, ttls)
+	awaitAll(c, holders[0].Name, ttls) // any key that the user may read will do
 
 	_, err = c.Etcd.Revoke(requestLimit(c), tempLease) // deletes the keys
 	return c.Explain(err)
@@ -169,8 +169,8 @@ func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 // restores the default handling, and returns the first signal, if any, as an error.
 func postponeSignals(maxWait time.Duration) (restore func() error) {
 	signals := make(chan os.Signal, 1)
-	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
-	exit.Notify(signals, syscall.SIGHUP) // stays ignored under nohup
+	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM) // even if ignored at startup
+	exit.Notify(signals, syscall.SIGHUP)                    // stays ignored under nohup
 
 	// These signals stay caught until the end. SIGHUP can arrive twice when a terminal closes, and
 	// may also kill the program that reads this one's messages, so that a write raises SIGPIPE.

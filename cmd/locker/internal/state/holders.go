@@ -114,6 +114,7 @@ func shownValue(h keys.Holder) string {
 	}
 
 	// A replica's value starts with a count, like that of an entry in a semaphore's queue.
+	// ParseWaiter requires the name of such a queue, but any will do.
 	if _, _, value, ok := keys.ParseWaiter(keys.SlotQueue(share), h.Value); ok {
 		return value
 	}

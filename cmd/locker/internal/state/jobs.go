@@ -103,7 +103,7 @@ func readJobs(ctx context.Context, c *connect.Conn, keyCount int, names ...strin
 	if err != nil {
 		what := fmt.Sprintf("%d jobs", len(names))
 		if len(names) == 1 {
-			what = show.Text(wanted[0])
+			what = show.Text(wanted[0]) // the tick key, which the user needs permission for
 		}
 		return nil, fmt.Errorf("read %s: %w", what, c.Explain(err))
 	}

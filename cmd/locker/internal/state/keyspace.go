@@ -91,7 +91,7 @@ func (k Keyspace) Holders() []Holder {
 	}
 
 	// A key without a lease counts as a lock only if clients wait for it, or if the user named it.
-	locks := keys.Holders(kvs, "")
+	locks := keys.Holders(kvs, "") // no prefix to trim from the names
 	locks = slices.DeleteFunc(locks, func(h keys.Holder) bool {
 		return h.Lease == 0 && len(h.Waiters) == 0 && h.Name != k.Prefix
 	})

@@ -21,12 +21,13 @@ func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
 	kvs = slices.DeleteFunc(kvs, func(kv *mvccpb.KeyValue) bool {
 		return kv.Lease == 0 && string(kv.Key) != name
 	})
-	found := keys.Holders(kvs, "")
+	found := keys.Holders(kvs, "") // no prefix to trim from the names
 	if len(found) == 0 || found[0].Name != name {
 		// The lock has neither a holder nor waiters, or the read failed.
 		return Holder{Holder: keys.Holder{Name: name}}, err
 	}
 
+	// No reader keys were read, so a writer at a door counts as its holder even while it waits.
 	if shown := AsShown(found)[0]; shown.Token != 0 {
 		return shown, nil
 	}
@@ -48,7 +49,7 @@ func HoldersOf(
 	case isRW:
 		locks, err = readLeased(ctx, c, keys.RWKeys(name))
 	case keys.IsSlotQueue(queue):
-		locks, err = readLeased(ctx, c, queue+"/")
+		locks, err = readLeased(ctx, c, queue+"/") // covers the slots and the queue entries
 	default:
 		var lock Holder
 		lock, err = Lock(ctx, c, queue)
