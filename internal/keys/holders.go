@@ -72,7 +72,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 func NewHolder(name string, kv *mvccpb.KeyValue) Holder {
 	h := Holder{Name: name}
 	if rwlock, ok := RWLockOf(name); ok {
-		h.RWLock = rwlock
+		h.RWLock = rwlock // even without kv, because a free door can have waiters
 	}
 
 	if kv != nil {

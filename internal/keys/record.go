@@ -213,7 +213,7 @@ func (r Record) format() string {
 
 	r.Tick = encodable(r.Tick)
 	r.Success.Tick = encodable(r.Success.Tick)
-	r.Success.Ended = encodable(r.Success.Ended)
+	r.Success.Ended = encodable(r.Success.Ended) // Success.Began is not part of the JSON
 	r.Attempt.Tick = encodable(r.Attempt.Tick)
 	r.Attempt.Ended = encodable(r.Attempt.Ended)
 	r.FailingSince = encodable(r.FailingSince)

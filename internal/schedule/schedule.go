@@ -56,7 +56,7 @@ func (r Replica) Decide(now time.Time) Decision {
 
 	from, first := r.firstTick()
 	if first.IsZero() {
-		return Decision{Action: Stop, Tick: from}
+		return Decision{Action: Stop, Tick: from} // the schedule has no tick after this time
 	}
 	if first.After(now) {
 		if r.mustCorrectNext { // the recorded next tick is missing, or comes from another schedule
@@ -140,7 +140,7 @@ func (r Replica) recordIsAhead() (limit time.Time, ahead bool) {
 func (r Replica) isJitter(recorded, own time.Time) bool {
 	following := r.next(own)
 	delay := recorded.Sub(own)
-	dueAtStart := !own.After(r.started)
+	dueAtStart := !own.After(r.started) // if so, a schedule change would skip the tick
 
 	if r.jitterRange == 0 {
 		// The schedule adds no jitter per call, but it may add an offset that each process draws

@@ -137,7 +137,8 @@ func (b Balancer) Decide(now time.Time, v View) (Balancer, Decision) {
 		d.Stop = append(outOfRange, surplus...)
 	}
 
-	// No event announces that a takeover is due, or that membership has settled.
+	// No event announces that a takeover is due, or that membership has settled. The settled
+	// variable is out of date if a takeover has just moved b.settlesAt.
 	d.Recheck = len(free) > 0 || !b.settled(now)
 	return b, d
 }
