@@ -55,7 +55,7 @@ func Holders(kvs []*mvccpb.KeyValue, root string) []Holder {
 
 	// The remaining queues have no lock key: they belong to free locks and to semaphores.
 	for name, queue := range queues {
-		holder := NewHolder(name, nil)
+		holder := NewHolder(name, nil /* kv */)
 		holder.addWaiters(queue)
 		list = append(list, holder)
 	}

@@ -242,7 +242,9 @@ func (r *release) withElse(t *pb.TxnRequest) *pb.TxnRequest {
 }
 
 // deletion returns a transaction that deletes the key even if there are waiters.
-func (r *release) deletion() *pb.TxnRequest { return r.ifOurs(nil, keys.Delete(r.grant.Name)) }
+func (r *release) deletion() *pb.TxnRequest {
+	return r.ifOurs(nil /* no other comparison */, keys.Delete(r.grant.Name))
+}
 
 // passOrDelete returns the transaction for an empty queue. It gives the lock to the local waiter,
 // or deletes the key if there is none.

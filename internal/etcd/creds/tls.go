@@ -26,7 +26,7 @@ func UseCertificates(config *clientv3.Config, ca, cert, key string) error {
 	base := cmp.Or(config.TLS, &tls.Config{})
 	files := tlsFiles{base: base.Clone()}
 	for i, path := range []string{ca, cert, key} {
-		earlier := files.pem[:i]
+		earlier := files.pem[:i] // reused if the path is the same, because a pipe is read only once
 		file, err := openPEM(path, earlier...)
 		if err != nil {
 			return err

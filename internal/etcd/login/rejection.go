@@ -129,5 +129,5 @@ func (s *Session) checkWithoutLogin(err error) error {
 	if s.rejections >= maxRejections && time.Since(s.rejectedSince) >= minRejectionPeriod {
 		return err
 	}
-	return failure.Retryable(err, nil)
+	return failure.Retryable(err, nil /* no early retry */)
 }

@@ -213,7 +213,7 @@ func (r *request[T]) settle(route *member.Route, value T, err error) (retry bool
 	if route != nil && failure.NotEtcd(err) {
 		othersRemain := r.ruleOut(route)
 		if othersRemain {
-			err = failure.Retryable(err, nil)
+			err = failure.Retryable(err, nil /* no early retry */)
 		}
 	}
 

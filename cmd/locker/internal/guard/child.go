@@ -119,7 +119,7 @@ func (c *child) pass(s syscall.Signal) {
 
 // signalAll sends a signal to all descendants, followed by SIGCONT as in pass.
 func (c *child) signalAll(s syscall.Signal) {
-	for _, pid := range proc.Family(c.group, nil) {
+	for _, pid := range proc.Family(c.group, nil /* spared */) {
 		unix.Kill(pid, s)
 		unix.Kill(pid, unix.SIGCONT)
 	}
@@ -128,7 +128,7 @@ func (c *child) signalAll(s syscall.Signal) {
 // terminateLeftBehind sends SIGTERM to the processes that the command left running, and prints
 // their names, followed by the advice.
 func (c *child) terminateLeftBehind(advice string) {
-	names := proc.NamesOf(proc.Family(c.group, nil)) // while they are still alive
+	names := proc.NamesOf(proc.Family(c.group, nil /* spared */)) // while they are still alive
 	c.signalAll(unix.SIGTERM)
 	if names != "" {
 		show.Notice("terminated processes that the command left running: %s%s", names, advice)
@@ -157,7 +157,7 @@ func (c *child) warnIfStuck(now time.Duration) {
 
 	if now > c.killedAt+time.Second && !c.warned {
 		c.warned = true
-		names := proc.NamesOf(proc.Family(c.group, nil))
+		names := proc.NamesOf(proc.Family(c.group, nil /* spared */))
 		show.Notice("waiting for processes that are stuck in the kernel and survived SIGKILL: %s", names)
 	}
 }

@@ -39,7 +39,7 @@ func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
 	// belong to the command, so killAll must spare them.
 	_, err := unix.Wait4(-1, nil, unix.WNOHANG, nil)
 	if err == nil {
-		g.spared = proc.Family(0 /* no command group yet */, nil)
+		g.spared = proc.Family(0 /* no command group yet */, nil /* spared */)
 	}
 	if err := proc.AdoptOrphans(); err != nil {
 		return nil, fmt.Errorf("start guard process: %w", err)

@@ -1,4 +1,7 @@
 // Package proc identifies and inspects local processes.
+//
+// The family of a command is all the descendants of this process, including adopted orphans. Where
+// the system cannot list those, it is just the command's process group.
 package proc
 
 import (

@@ -86,7 +86,7 @@ func HasBackgroundJobs(group int) bool {
 
 	// The command's process group is gone, but some programs, such as timeout(1), create their own.
 	session, _ := unix.Getsid(0) // the command inherited this process's session
-	return slices.ContainsFunc(Family(group, nil), func(pid int) bool {
+	return slices.ContainsFunc(Family(group, nil /* spared */), func(pid int) bool {
 		s, err := unix.Getsid(pid)
 		return err == nil && s == session
 	})

@@ -37,7 +37,7 @@ func recordUnstartable(c *connect.Conn, o Options) error {
 	// With a canceled context, LockWait only validates the name.
 	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
-	report := c.Locks.LockWait(canceled, name, o.value, nil)
+	report := c.Locks.LockWait(canceled, name, o.value, nil /* quit */)
 	if errors.Is(report.Err, locker.ErrInvalidName) {
 		return report.Err
 	}

@@ -68,7 +68,7 @@ func (t *leaseTable) nextBatch() []int64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	onScreen := t.onScreen.next(maxLeases, nil)
+	onScreen := t.onScreen.next(maxLeases, nil /* skip */)
 	room := min(maxOffScreen, maxLeases-len(onScreen))
 	offScreen := t.all.next(room, t.onScreen.ids)
 	return append(onScreen, offScreen...)

@@ -124,6 +124,7 @@ func measure(lines []line, screenWidth int) (full, least layout) {
 			text := min(show.Width(c.note+c.text), screenWidth) // no more can ever be shown
 			full[i] = max(full[i], head+text+show.Width(c.tail))
 
+			// A narrow column shortens the text and drops the tail, but never cuts the head.
 			shortText := min(text, leastText[i])
 			least[i] = max(least[i], head+shortText)
 		}
