@@ -1,6 +1,7 @@
 package schedule
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -169,9 +170,7 @@ func (r Replica) backOff(now time.Time, record keys.Record) Replica {
 	if failedTick.IsZero() && isNewAttempt && record.Attempt.Outcome == keys.Failed {
 		failedTick = record.Attempt.Tick
 	}
-	if failedTick == (time.Time{}) {
-		failedTick = now // not every client records its attempts
-	}
+	failedTick = cmp.Or(failedTick, now) // not every client records its attempts
 
 	doubled := max(2*r.backoff, minBackoff)
 	r.backoff = min(doubled, maxBackoff)
