@@ -129,3 +129,33 @@ func TestSpare_NearestFirst(t *testing.T) {
 		}
 	})
 }
+
+// Redial leaves a borrowed connection alone while the program has removed all its endpoints,
+// because gRPC's reset would race with the program's next call to SetEndpoints.
+func TestRedial_SkipsAConnectionWithoutEndpoints(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var dials atomic.Int64
+		down := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+			dials.Add(1)
+			return nil, errors.New("down")
+		})
+		cc, err := grpc.NewClient("passthrough:///a", down, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		require.NoError(t, err)
+		defer cc.Close()
+		cc.Connect()
+		synctest.Wait()
+
+		hasEndpoints := false
+		f := newFixture(t, nil, "a")
+		f.Routes()[0].Connection = Connection{GRPC: cc, HasEndpoints: func() bool { return hasEndpoints }}
+
+		f.Redial()
+		time.Sleep(2 * redialInterval) // less than gRPC's backoff
+		require.EqualValues(t, 1, dials.Load())
+
+		hasEndpoints = true
+		f.Redial()
+		synctest.Wait()
+		require.EqualValues(t, 2, dials.Load())
+	})
+}
