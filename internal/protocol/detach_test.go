@@ -17,16 +17,25 @@ import (
 // mustDetach acquires a free lock and detaches it for an hour.
 func (c *client) mustDetach(name string) (token int64) {
 	c.t.Helper()
-	token, err := c.Detach(c.t.Context(), c.mustLock(name), time.Hour)
+	h := c.mustLock(name)
+	token, err := c.Detach(c.t.Context(), h, time.Hour)
 	require.NoError(c.t, err)
 	return token
 }
 
-// inBackground runs f in a goroutine and returns its result.
+// inBackground runs f in a goroutine and returns a channel for its result.
 func inBackground(f func() error) <-chan error {
 	result := make(chan error, 1)
 	go func() { result <- f() }()
 	return result
+}
+
+// startDetach detaches a lock for an hour in the background, and returns a channel for the error.
+func (c *client) startDetach(ctx context.Context, h *holds.Hold) <-chan error {
+	return inBackground(func() error {
+		_, err := c.Detach(ctx, h, time.Hour)
+		return err
+	})
 }
 
 func TestDetach_Requests(t *testing.T) {
@@ -39,11 +48,14 @@ func TestDetach_Requests(t *testing.T) {
 			return types
 		}
 		sent()
+
 		token := a.mustDetach("lock")
 		require.Equal(t, []string{"TxnRequest", "LeaseGrantRequest", "TxnRequest"}, sent())
+
 		_, err := a.Extend(t.Context(), "lock", token)
 		require.NoError(t, err)
 		require.Equal(t, []string{"TxnRequest", "LeaseKeepAliveRequest", "TxnRequest"}, sent())
+
 		require.NoError(t, a.Release(t.Context(), "lock", token))
 		require.Equal(t, []string{"TxnRequest", "LeaseRevokeRequest"}, sent())
 		require.Equal(t, []string{"put lock=a", "put lock=a", "delete lock"}, etcd.takeCommits())
@@ -52,6 +64,7 @@ func TestDetach_Requests(t *testing.T) {
 		b.startWait("other")
 		time.Sleep(soon)
 		etcd.takeCommits()
+
 		require.NoError(t, a.Release(t.Context(), "other", token))
 		require.Equal(t, []string{"delete other queue, put other=b"}, etcd.takeCommits())
 		require.Empty(t, etcd.detachedLeases())
@@ -62,6 +75,7 @@ func TestDetach_Requests(t *testing.T) {
 func (s *server) detachedLeases() (ids []int64) {
 	resp, err := s.Leader().LeaseLeases(s.t.Context(), &pb.LeaseLeasesRequest{})
 	require.NoError(s.t, err)
+
 	for _, l := range resp.Leases {
 		if keys.IsDetached(l.ID) {
 			ids = append(ids, l.ID)
@@ -80,6 +94,7 @@ func TestDetach_LostResponse(t *testing.T) {
 			attempts[0].deliver()
 			attempts[1].pass()
 		}()
+
 		token, err := a.Detach(t.Context(), h, time.Hour)
 		require.NoError(t, err)
 		require.Equal(t, etcd.get("lock").ModRevision, token)
@@ -98,12 +113,14 @@ func TestDetach_FailureIsUndone(t *testing.T) {
 					attempts := a.holdAll(puts("lock"))
 					ctx, cancel := context.WithCancel(t.Context())
 					defer cancel()
-					result := inBackground(func() error { _, err := a.Detach(ctx, h, time.Hour); return err })
+
+					result := a.startDetach(ctx, h)
 					<-attempts[0].arrived
 					require.False(t, h.Held(), "the key may already have a shorter TTL")
 					if applied == "before" {
 						attempts[0].deliver()
 					}
+
 					switch failure {
 					case "timeout":
 						require.ErrorIs(t, <-result, errNoAnswer)
@@ -116,6 +133,7 @@ func TestDetach_FailureIsUndone(t *testing.T) {
 						require.NoError(t, a.Close())
 						require.ErrorIs(t, <-result, holds.ErrClosed)
 					}
+
 					attempts[0].deliver()
 					require.Nil(t, etcd.get("lock"))
 					require.Empty(t, etcd.detachedLeases())
@@ -132,11 +150,13 @@ func TestDetach_UndoneAfterLongOutage(t *testing.T) {
 		a := etcd.newClient("a")
 		h := a.mustLock("lock")
 		attempts := a.holdAll(puts("lock"))
-		result := inBackground(func() error { _, err := a.Detach(t.Context(), h, time.Hour); return err })
+		result := a.startDetach(t.Context(), h)
 		attempts[0].deliver()
+
 		a.link.Freeze(3 * ttl)
 		require.ErrorIs(t, <-result, errNoAnswer)
 		require.NotNil(t, etcd.get("lock"))
+
 		time.Sleep(3*ttl + timeout)
 		require.Nil(t, etcd.get("lock"))
 	})
@@ -148,12 +168,14 @@ func TestDetach_UndoIsRetried(t *testing.T) {
 		a := etcd.newClient("a")
 		h := a.mustLock("lock")
 		attempts := a.holdAll(puts("lock"))
-		result := inBackground(func() error { _, err := a.Detach(t.Context(), h, time.Hour); return err })
+		result := a.startDetach(t.Context(), h)
 		attempts[0].deliver()
+
 		a.rejectRevocations.Store(true)
 		require.ErrorIs(t, <-result, errNoAnswer)
 		time.Sleep(3 * timeout)
 		require.NotNil(t, etcd.get("lock"))
+
 		a.rejectRevocations.Store(false)
 		time.Sleep(timeout)
 		require.Nil(t, etcd.get("lock"))
@@ -168,6 +190,7 @@ func TestRelease_LateHandoff(t *testing.T) {
 		token := a.mustDetach("lock")
 		first := b.startWait("lock")
 		time.Sleep(soon)
+
 		attempts := []*heldRequest{a.hold(puts("lock")), a.hold(puts("lock"))}
 		result := inBackground(func() error { return a.Release(t.Context(), "lock", token) })
 		attempts[0].deliver()
@@ -178,6 +201,7 @@ func TestRelease_LateHandoff(t *testing.T) {
 		require.NoError(t, err)
 		b.startWait("lock")
 		time.Sleep(soon)
+
 		attempts[0].deliver()
 		require.Equal(t, next, etcd.get("lock").ModRevision)
 	})
@@ -196,15 +220,18 @@ func TestRelease_HandoffFails(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			run(t, func(t *testing.T, etcd *server) {
 				// The first client is slow enough not to resend.
-				a, b := etcd.newClientAt("a", soon), etcd.newClient("b")
+				a := etcd.newClientAt("a", soon)
+				b := etcd.newClient("b")
 				token := a.mustDetach("lock")
 				w := b.startWait("lock")
 				time.Sleep(soon)
+
 				handoff := a.hold(puts("lock"))
 				result := inBackground(func() error { return a.Release(t.Context(), "lock", token) })
 				<-handoff.arrived
 				test.change(etcd, w)
 				handoff.pass()
+
 				require.ErrorIs(t, <-result, test.err)
 				require.Equal(t, test.value, string(keys.OrZero(etcd.get("lock")).Value))
 			})
@@ -219,6 +246,7 @@ func TestByToken_ExpiresMeanwhile(t *testing.T) {
 			run(t, func(t *testing.T, etcd *server) {
 				a := etcd.newClientAt("a", soon)
 				token := a.mustDetach("lock")
+
 				result := inBackground(func() (err error) {
 					if call == "Release" {
 						return a.Release(t.Context(), "lock", token)
@@ -226,6 +254,7 @@ func TestByToken_ExpiresMeanwhile(t *testing.T) {
 					_, err = a.Extend(t.Context(), "lock", token)
 					return err
 				})
+
 				time.Sleep(soon * 3 / 2) // the response to the read is in flight
 				etcd.revoke(etcd.get("lock").Lease)
 				require.ErrorIs(t, <-result, holds.ErrLost)
@@ -239,10 +268,12 @@ func TestByToken_ExpiresMeanwhile(t *testing.T) {
 func TestExtend_CountsFromTheCall(t *testing.T) {
 	run(t, func(t *testing.T, etcd *server) {
 		a := etcd.newClientAt("a", soon)
-		token, began := a.mustDetach("lock"), time.Now()
+		token := a.mustDetach("lock")
+		began := time.Now()
+
 		until, err := a.Extend(t.Context(), "lock", token)
 		require.NoError(t, err)
-		require.Equal(t, 54*time.Minute, until.Sub(began))
+		require.Equal(t, 54*time.Minute, until.Sub(began)) // 90% of the hour
 	})
 }
 
@@ -253,12 +284,16 @@ func TestExtend_LeaseIsGrantedAgain(t *testing.T) {
 		a := etcd.newClientAt("a", soon)
 		token := a.mustDetach("lock")
 		lease := etcd.get("lock").Lease
-		result := inBackground(func() error { _, err := a.Extend(t.Context(), "lock", token); return err })
+
+		result := inBackground(func() error {
+			_, err := a.Extend(t.Context(), "lock", token)
+			return err
+		})
 		time.Sleep(3 * soon / 2) // etcd has responded to the read, and has yet to get the keepalive
-		_, err := etcd.Leader().LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease})
+		etcd.revoke(lease)
+		_, err := etcd.Leader().LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: 3600})
 		require.NoError(t, err)
-		_, err = etcd.Leader().LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: 3600})
-		require.NoError(t, err)
+
 		require.ErrorIs(t, <-result, holds.ErrLost)
 	})
 }
@@ -271,9 +306,11 @@ func TestDetach_CanceledDuringGrant(t *testing.T) {
 			h := a.mustLock(fmt.Sprint("lock ", i))
 			ctx, cancel := context.WithTimeout(t.Context(), time.Microsecond)
 			defer cancel()
+
 			etcd.net.SetFaults(simnet.Faults{Late: 2}, time.Now().Add(soon))
 			_, err := a.Detach(ctx, h, time.Hour)
 			require.ErrorIs(t, err, context.DeadlineExceeded)
+
 			time.Sleep(timeout)
 			require.Nil(t, etcd.get(h.Name))
 			require.Empty(t, etcd.detachedLeases())
