@@ -16,19 +16,25 @@ func TestKeyboard_AnySplit(t *testing.T) {
 		"\x1bOQ", "\x1bOq", "\x1bO2Q", "\x1b[1;2Q", "\x1b[Q", "\x1b[2 q", "\x1b[1;2;3;4;5;6;7q", "\x1b[[B",
 		"\x1bq", "\x1bQ", "\x1b\x1bOQ", "\x1b(Q", "\x1bNq", "\x1bP1$r2 q\x1b\\", "\x1b]0;quit\a", "x", "ё", "\r")
 	random := rand.New(rand.NewPCG(1, 1))
+
 	for range 2000 {
 		var input string
 		var want, got []action
 		for range 1 + random.IntN(8) {
 			key := all[random.IntN(len(all))]
-			if input += key; bindings[key] != none {
+			input += key
+			if bindings[key] != none {
 				want = append(want, bindings[key])
 			}
 		}
+
 		var k keyboard
-		for rest, now := input, time.Now(); rest != ""; now = now.Add(300 * time.Millisecond) {
+		now := time.Now()
+		for rest := input; rest != ""; {
 			n := 1 + random.IntN(min(len(rest), 6))
-			got, rest = append(got, k.decode(rest[:n], now)...), rest[n:]
+			got = append(got, k.decode(rest[:n], now)...)
+			rest = rest[n:]
+			now = now.Add(300 * time.Millisecond)
 		}
 		require.Equal(t, want, got, "%q", input)
 	}

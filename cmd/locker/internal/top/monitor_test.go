@@ -25,10 +25,12 @@ type rig struct {
 	view view
 }
 
+// newRig monitors the locks that match the pattern until the test ends.
 func newRig(t *testing.T, server *lockertest.Server, pattern string) *rig {
 	c := new(connect.Settings).NewConn(server.NewClient())
 	selection, err := state.Select(t.Context(), c, pattern)
 	require.NoError(t, err)
+
 	r := &rig{monitor: startMonitor(c, selection), t: t}
 	t.Cleanup(r.stop)
 	return r
@@ -36,11 +38,16 @@ func newRig(t *testing.T, server *lockertest.Server, pattern string) *rig {
 
 // after draws a frame every second for d, and returns the last one.
 func (r *rig) after(d time.Duration) (screen string) {
+	const width, height = 100, 24
 	for ; d > 0; d -= time.Second {
 		time.Sleep(time.Second)
 		synctest.Wait()
-		screen = strings.Join(squeeze(paint(r.t, r.frame(&r.view, 100, 24), 100)), "\n")
+
+		frame := r.frame(&r.view, width, height)
+		lines := paint(r.t, frame, width)
+		screen = strings.Join(squeeze(lines), "\n")
 	}
+
 	require.Empty(r.t, r.failed)
 	return screen
 }
@@ -54,9 +61,11 @@ func TestMonitor_Outage(t *testing.T) {
 			other := server.NewClient()
 			r := newRig(t, server, "")
 			require.Contains(t, r.after(2*time.Second), "|0 held")
+
 			server.Freeze()
 			r.conn.Etcd.PromptReread()
 			require.Regexp(t, `^STALE for \d+s\|0 held, 0 waiting\|etcd is not responding`, r.after(outage))
+
 			server.Restart()
 			require.NoError(t, other.Lock("a", "web", nil).Err)
 			require.Regexp(t, `^[\d:]+\|1 held`, r.after(4*time.Second))
@@ -69,9 +78,11 @@ func TestMonitor_StaleUntilScanned(t *testing.T) {
 		server := lockertest.NewServer(t)
 		r := newRig(t, server, "")
 		require.NotContains(t, r.after(2*time.Second), "STALE")
-		r.mirror.recordGap(false)
+
+		r.mirror.recordGap(false /* reopened */)
 		require.Contains(t, r.frame(&r.view, 80, 24), "reloading the keys")
 		require.NotContains(t, r.after(2*time.Second), "STALE")
+
 		server.Freeze() // the watch doesn't notice this at first
 		require.Contains(t, r.after(4*time.Second), "STALE")
 		server.Thaw()
@@ -102,6 +113,7 @@ func TestMonitor_GapDuringScan(t *testing.T) {
 			m.mirror.finishScan(keyspace(), 200, gaps, epoch)
 			return keysOf(m.mirror)
 		}
+
 		require.Empty(t, keysAfter(etcd.Event{Opened: 202}))
 		require.Equal(t, []string{"a"}, keysAfter(etcd.Event{}))
 	})
@@ -117,15 +129,19 @@ func TestMonitor_Blocker(t *testing.T) {
 		server := lockertest.NewServer(t)
 		r := newRig(t, server, "")
 		r.after(time.Second)
+
 		_, err := server.Etcd().Put(t.Context(), "a", "config")
 		require.NoError(t, err)
 		require.NotContains(t, r.after(2*time.Second), "config")
+
 		ctx, cancel := context.WithCancel(t.Context())
 		var waiter sync.WaitGroup
 		defer waiter.Wait()
 		defer cancel()
 		waiter.Go(func() { server.NewClient().LockWait(ctx, "a", "web", nil) })
-		require.Regexp(t, `0 held, 1 waiting, 1 blocked(?s:.*)a\|no lease: config\|1: web \ds\|never`, r.after(2*time.Second))
+		shown := r.after(2 * time.Second)
+		require.Regexp(t, `0 held, 1 waiting, 1 blocked(?s:.*)a\|no lease: config\|1: web \ds\|never`, shown)
+
 		cancel()
 		r.after(2 * time.Second)
 		require.Empty(t, keysOf(r.mirror))
@@ -137,6 +153,7 @@ func TestMonitor_PatternAndShare(t *testing.T) {
 		server := lockertest.NewServer(t)
 		r := newRig(t, server, "*/feed")
 		require.NoError(t, server.NewClient().Lock("shop/other", "web", nil).Err)
+
 		ctx, cancel := context.WithCancel(t.Context())
 		var replicas sync.WaitGroup
 		defer replicas.Wait()
@@ -150,7 +167,9 @@ func TestMonitor_PatternAndShare(t *testing.T) {
 				})
 			})
 		}
-		require.Regexp(t, `^[\d:]+\|5 held, 0 waiting.*\n.*\nshop/feed\|5/5, 2 replicas\|>?\d+s\|\ds ago$`, r.after(10*time.Second))
+
+		shown := r.after(10 * time.Second)
+		require.Regexp(t, `^[\d:]+\|5 held, 0 waiting.*\n.*\nshop/feed\|5/5, 2 replicas\|>?\d+s\|\ds ago$`, shown)
 	})
 }
 
@@ -162,14 +181,17 @@ func TestLeaseTable_TakesTurns(t *testing.T) {
 		ids = append(ids, id+1)
 	}
 	table.setIDs(ids, ids)
+
 	for range 3 {
-		batch, read := table.nextBatch(), lifetimes{}
+		batch := table.nextBatch()
+		read := lifetimes{}
 		require.Len(t, batch, maxLeases)
 		for _, id := range batch {
 			read[id] = renewedAgo(1)
 		}
 		table.store(batch, read, nil, epoch)
 	}
+
 	all, _, _ := table.load()
 	require.Len(t, all, len(ids))
 }
@@ -189,10 +211,14 @@ func TestMonitor_UnresponsiveOffScreen(t *testing.T) {
 			hold(fmt.Sprint("healthy-", i), 3600)
 		}
 		hold("dead", 60)
+
 		r := newRig(t, server, "")
 		require.NotContains(t, r.after(20*time.Second), "dead")
-		require.Len(t, r.leases.nextBatch(), 22+maxOffScreen)
-		require.Regexp(t, `^[\d:]+\|101 held, 0 waiting\|1 unresponsive\|.*\n.*\ndead\|web\|.*unresponsive`, r.after(24*time.Second))
+		require.Len(t, r.leases.nextBatch(), 22+maxOffScreen) // 22 rows fit below the two header lines
+
+		shown := r.after(24 * time.Second)
+		require.Regexp(t, `^[\d:]+\|101 held, 0 waiting\|1 unresponsive\|.*\n.*\ndead\|web\|.*unresponsive`, shown)
+
 		r.view.scroll(toEnd)
 		for range 10 {
 			require.Contains(t, r.after(time.Second), "|1 unresponsive|")
@@ -204,10 +230,12 @@ func TestMonitor_UnresponsiveOffScreen(t *testing.T) {
 func TestMonitor_Detached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		r, c := newRig(t, server, ""), server.NewClient()
+		r := newRig(t, server, "")
+		c := server.NewClient()
 		token, err := c.Lock("doc", "alice", nil).Detach(t.Context(), time.Minute)
 		require.NoError(t, err)
 		require.Regexp(t, `\ndoc\|detached: alice\|>?\d+s\|expires in 1\ds$`, r.after(45*time.Second))
+
 		_, err = c.Extend(t.Context(), "doc", token)
 		require.NoError(t, err)
 		require.Regexp(t, `\|expires in 5\ds$`, r.after(4*time.Second))

@@ -21,51 +21,85 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
+// controlSequence matches the ANSI sequences that top uses to move the cursor and to erase.
 var controlSequence = regexp.MustCompile(`^\x1b\[(\d*)([GHJK])`)
 
-// paint returns the lines that a terminal shows after a frame, without trailing spaces. As on a
-// real terminal, the cursor stays on the last column after writing to it, so an erase that follows
-// removes that character.
+// paint returns the lines that a terminal shows after a frame, without trailing spaces.
 func paint(t *testing.T, frame string, width int) (lines []string) {
 	t.Helper()
 	for text := range strings.SplitSeq(frame, "\r\n") {
-		cells, cursor := make([]string, width), 0
-		erase := func() {
-			for i := min(cursor, width-1); i < width; i++ {
-				cells[i] = " "
-			}
+		line := terminalLine{cells: make([]string, width)}
+		err := line.write(text)
+		if err != nil {
+			t.Fatalf("%v: %q", err, frame)
 		}
-		for text != "" {
-			if m := controlSequence.FindStringSubmatch(text); m != nil {
-				switch m[2] {
-				case "G":
-					cursor, _ = strconv.Atoi(m[1])
-					cursor--
-				case "J", "K":
-					erase()
-				}
-				text = text[len(m[0]):]
-				continue
-			}
-			r, size := utf8.DecodeRuneInString(text)
-			w := show.Width(string(r))
-			if unicode.IsControl(r) || cursor+w > width {
-				t.Fatalf("%q doesn't belong in column %d of %d: %q", r, cursor+1, width, frame)
-			}
-			if w == 0 {
-				cells[max(0, cursor-1)] += string(r)
-			} else {
-				cells[cursor+w-1] = ""
-				cells[cursor] = string(r)
-			}
-			cursor, text = cursor+w, text[size:]
-		}
-		lines = append(lines, strings.TrimRight(strings.Join(cells, ""), " "))
+		lines = append(lines, strings.TrimRight(strings.Join(line.cells, ""), " "))
 	}
-	if n := len(lines) - 1; lines[n] == "" {
-		return lines[:n]
+
+	if last := len(lines) - 1; lines[last] == "" {
+		return lines[:last]
 	}
 	return lines
+}
+
+// A terminalLine emulates one line of a terminal.
+type terminalLine struct {
+	cells  []string // one for each column
+	cursor int      // index of the next cell to write
+}
+
+// write interprets text. It fails if the text overflows the line or has a stray control character.
+func (l *terminalLine) write(text string) error {
+	for text != "" {
+		if match := controlSequence.FindStringSubmatch(text); match != nil {
+			sequence, argument, command := match[0], match[1], match[2]
+			l.control(command, argument)
+			text = text[len(sequence):]
+			continue
+		}
+
+		r, size := utf8.DecodeRuneInString(text)
+		err := l.print(r)
+		if err != nil {
+			return err
+		}
+		text = text[size:]
+	}
+	return nil
+}
+
+// control applies a control sequence.
+func (l *terminalLine) control(command, argument string) {
+	switch command {
+	case "G":
+		column, _ := strconv.Atoi(argument)
+		l.cursor = column - 1
+
+	case "J", "K":
+		// As on a real terminal, the cursor stays on the last column after writing to it, so an
+		// erase that follows removes that character.
+		for i := min(l.cursor, len(l.cells)-1); i < len(l.cells); i++ {
+			l.cells[i] = " "
+		}
+	}
+}
+
+// print puts a character at the cursor.
+func (l *terminalLine) print(r rune) error {
+	width := show.Width(string(r))
+	if unicode.IsControl(r) || l.cursor+width > len(l.cells) {
+		return fmt.Errorf("%q doesn't belong in column %d of %d", r, l.cursor+1, len(l.cells))
+	}
+
+	if width == 0 {
+		l.cells[max(0, l.cursor-1)] += string(r) // it combines with the previous character
+		return nil
+	}
+
+	l.cells[l.cursor+width-1] = "" // a wide character also covers the next cell
+	l.cells[l.cursor] = string(r)
+	l.cursor += width
+	return nil
 }
 
 // squeeze reduces the gaps between cells to "|".
@@ -76,22 +110,27 @@ func squeeze(lines []string) (squeezed []string) {
 	return squeezed
 }
 
-var (
-	gutters = regexp.MustCompile(`  +`)
-	epoch   = time.Date(2026, 5, 1, 2, 0, 0, 0, time.UTC)
-)
+// gutters matches the gaps between the cells of a table.
+var gutters = regexp.MustCompile(`  +`)
 
+// epoch is the time of the first scan in the tests that need no clock.
+var epoch = time.Date(2026, 5, 1, 2, 0, 0, 0, time.UTC)
+
+// viewOf returns a view of the mirror's current keys.
 func viewOf(m *mirror) *view {
 	var v view
 	v.setRows(fold(m.snapshot()))
 	return &v
 }
 
+// screen returns the squeezed lines that the view shows at the given time after the epoch.
 func screen(t *testing.T, v *view, width, height int, after time.Duration) []string {
 	t.Helper()
-	return squeeze(paint(t, v.frame(width, height, epoch.Add(after)), width))
+	frame := v.frame(width, height, epoch.Add(after))
+	return squeeze(paint(t, frame, width))
 }
 
+// renewedAgo returns the lifetime of a 15 s lease that was last renewed that many seconds ago.
 func renewedAgo(seconds time.Duration) state.Lifetime {
 	return state.Lifetime{Granted: 15 * time.Second, Age: seconds * time.Second}
 }
@@ -113,22 +152,36 @@ func TestView_Rows(t *testing.T) {
 		kv("mail/.once", "1970-01-01T00:00:00.000000052Z", 1, 0),
 		kv("backup/.once", "2026-05-01T00:00:00Z", 2, 0),
 		kv("backup/.once/run", keys.FormatRun(epoch, epoch, "db-2"), 2, 0),
-		kv("old", "a", 3, 0xa), kv("old/.once", "2026-05-01T00:00:00Z", 1, 0),
-		kv("doc/.rw/reader/1", "r1", 4, 0xb1), kv("doc/.rw/reader/2", "r2", 5, 0xb2),
-		kv("doc/.rw/door/.waiting/b4", "read r3", 6, 0xb4), kv("doc/.rw/door", "write w", 7, 0xb3),
-		kv("pool/.slots/#2", "p2", 8, 0xc2), kv("pool/.slots/#0", "p0", 9, 0xc0),
+		kv("old", "a", 3, 0xa),
+		kv("old/.once", "2026-05-01T00:00:00Z", 1, 0),
+		kv("doc/.rw/reader/1", "r1", 4, 0xb1),
+		kv("doc/.rw/reader/2", "r2", 5, 0xb2),
+		kv("doc/.rw/door/.waiting/b4", "read r3", 6, 0xb4),
+		kv("doc/.rw/door", "write w", 7, 0xb3),
+		kv("pool/.slots/#2", "p2", 8, 0xc2),
+		kv("pool/.slots/#0", "p0", 9, 0xc0),
 		kv("pool/.slots/.waiting/c3", "3 p3", 10, 0xc3),
-		kv("feed/.slots/#0", "f1", 11, 0xd1), kv("feed/.slots/#1", "f1", 12, 0xd1),
+		kv("feed/.slots/#0", "f1", 11, 0xd1),
+		kv("feed/.slots/#1", "f1", 12, 0xd1),
 		kv("feed/.slots/replicas/.slots/#20001", "4 f1", 13, 0xd1),
 		kv("feed/.slots/replicas/.slots/#20002", "4 f2", 14, 0xd2),
-		kv("stuck", "x", 15, 0), kv("stuck/.waiting/e", "e", 16, 0xe),
+		kv("stuck", "x", 15, 0),
+		kv("stuck/.waiting/e", "e", 16, 0xe),
 	)
 	m.apply(put("new", "n", 101, 0xf), epoch.Add(time.Minute))
+
 	v := viewOf(m)
 	v.lifetimes = lifetimes{
-		0xa: {Granted: 15 * time.Second, Reset: true}, 0xb1: renewedAgo(1), 0xb2: renewedAgo(11),
-		0xc0: renewedAgo(4), 0xc2: renewedAgo(2), 0xd1: renewedAgo(1), 0xd2: renewedAgo(9), 0xf: {},
+		0xa:  {Granted: 15 * time.Second, Reset: true},
+		0xb1: renewedAgo(1),
+		0xb2: renewedAgo(11),
+		0xc0: renewedAgo(4),
+		0xc2: renewedAgo(2),
+		0xd1: renewedAgo(1),
+		0xd2: renewedAgo(9),
+		0xf:  {},
 	}
+
 	require.Equal(t, []string{
 		"02:03:00|8 held, 4 waiting, 1 blocked|2 unresponsive|q: quit",
 		"NAME|HOLDER|HELD|WAITING|RENEWED|LAST RUN",
@@ -146,23 +199,30 @@ func TestView_Rows(t *testing.T) {
 	require.Equal(t, []int64{0xa, 0xf, 0xb1, 0xb2, 0xc0, 0xc2, 0xd1, 0xd2}, v.visibleLeases())
 
 	v.lifetimes[0xc0] = renewedAgo(8)
-	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|unresponsive 8s", screen(t, v, 80, 11, 3*time.Minute)[3], "no room for the slots")
+	lines := screen(t, v, 80, 11, 3*time.Minute)
+	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|unresponsive 8s", lines[3], "no room for the slots")
 }
 
 // The longest expiry fits in 80 columns along with every other column, and the holder's value takes
 // precedence over the word "detached".
 func TestView_Detached(t *testing.T) {
-	const year, day, unread = 1<<24 | keys.DetachedTag, 2<<24 | keys.DetachedTag, 3<<24 | keys.DetachedTag
+	const ( // lease IDs
+		year   = 1<<24 | keys.DetachedTag
+		day    = 2<<24 | keys.DetachedTag
+		unread = 3<<24 | keys.DetachedTag
+	)
 	v := viewOf(mirrorOf(
 		kv("maintenance/eu-west/db", "ops-1.fra.example.com:4711", 2, year),
 		kv("maintenance/eu-west/db/.waiting/e", "db-2.fra.example.com:815", 3, 0xe),
 		kv("maintenance/eu-west/db/.once", "2026-05-01T00:00:00Z", 1, 0),
-		kv("doc", "pipeline 4711", 4, day), kv("new", "bob", 5, unread),
+		kv("doc", "pipeline 4711", 4, day),
+		kv("new", "bob", 5, unread),
 	))
 	v.lifetimes = lifetimes{
 		year: {Granted: 365 * 24 * time.Hour, Left: 365 * 24 * time.Hour, Detached: true},
 		day:  {Granted: 72 * time.Hour, Left: 23 * time.Hour, Age: 49 * time.Hour, Detached: true},
 	}
+
 	lines := screen(t, v, 80, 24, 3*time.Minute)
 	require.Regexp(t, `^main\S+db\|ops-1\S+:4711\|>3m\|1: db-\S+:815\|expires in 365d\|tick 2h ago$`, lines[2])
 	require.Regexp(t, `^doc\|pipeline 4711\|>3m\|expires in 23h00m$`, lines[3])
@@ -171,13 +231,17 @@ func TestView_Detached(t *testing.T) {
 
 // In 80 columns, a waiter is recognizable even if every column is in use, and trouble comes first.
 func TestView_Trouble(t *testing.T) {
-	failure := keys.Record{}.Fail(keys.Attempt{Tick: epoch, Ended: epoch, Outcome: keys.Failed}).Puts("report", keys.RecordKeys)[0].GetRequestPut()
+	update := keys.Record{}.Fail(keys.Attempt{Tick: epoch, Ended: epoch, Outcome: keys.Failed})
+	failure := update.Puts("report", keys.RecordKeys)[0].GetRequestPut()
 	v := viewOf(mirrorOf(
 		kv("shop/locks/orders/1234567", "orders-7d9f8b6c5d-abcde:1", 1, 1),
-		kv("backup", "db-2:4711", 2, 2), kv("backup/.waiting/3", "db-1:220", 3, 3),
-		kv(string(failure.Key), string(failure.Value), 4, 0), kv("frozen", "web-1:17", 5, 4),
+		kv("backup", "db-2:4711", 2, 2),
+		kv("backup/.waiting/3", "db-1:220", 3, 3),
+		kv(string(failure.Key), string(failure.Value), 4, 0),
+		kv("frozen", "web-1:17", 5, 4),
 	))
 	v.lifetimes = lifetimes{1: renewedAgo(1), 2: renewedAgo(2), 4: renewedAgo(11)}
+
 	require.Equal(t, []string{
 		"02:03:00|3 held, 1 waiting|1 unresponsive, 1 failing|q: quit",
 		"NAME|HOLDER|HELD|WAITING|RENEWED|LAST RUN",
@@ -199,14 +263,18 @@ func TestView_WriterAges(t *testing.T) {
 	for _, deleteFirst := range []bool{true, false} {
 		m := mirrorOf(kv("doc/.rw/reader/1", "r1", 1, 1), kv("doc/.rw/reader/2", "r2", 2, 2))
 		m.apply(put("doc/.rw/door/.waiting/3", "write w", 101, 3), epoch)
-		leave, enter := del("doc/.rw/door/.waiting/3", 102), put("doc/.rw/door", "write w", 102, 3)
+
+		leave := del("doc/.rw/door/.waiting/3", 102)
+		enter := put("doc/.rw/door", "write w", 102, 3)
 		if !deleteFirst {
 			leave, enter = enter, leave
 		}
 		m.apply(leave, epoch.Add(time.Minute))
 		m.apply(enter, epoch.Add(time.Minute))
+
 		m.apply(del("doc/.rw/reader/1", 103), epoch.Add(2*time.Minute))
 		require.Equal(t, "doc|reader r2|>3m|1: writer w 3m", screen(t, viewOf(m), 80, 24, 3*time.Minute)[2])
+
 		m.apply(del("doc/.rw/reader/2", 104), epoch.Add(4*time.Minute))
 		require.Equal(t, "doc|writer w|1m", screen(t, viewOf(m), 80, 24, 5*time.Minute)[2])
 	}
@@ -215,8 +283,10 @@ func TestView_WriterAges(t *testing.T) {
 func TestView_FullLineKeepsItsLastCharacter(t *testing.T) {
 	name := "shop/" + strings.Repeat("long/", 20)
 	v := viewOf(mirrorOf(
-		kv(name+"1", "db-2.fra.example.com:4711", 1, 1), kv(name+"1/.once", "1970-01-01T00:00:00.000004711Z", 2, 0),
+		kv(name+"1", "db-2.fra.example.com:4711", 1, 1),
+		kv(name+"1/.once", "1970-01-01T00:00:00.000004711Z", 2, 0),
 	))
+
 	for _, height := range []int{3, 24} { // as the last line of the screen, and above blank lines
 		line := paint(t, v.frame(80, height, epoch), 80)[2]
 		require.Equal(t, 80, show.Width(line))
@@ -226,7 +296,8 @@ func TestView_FullLineKeepsItsLastCharacter(t *testing.T) {
 
 func TestView_StaleFitsAnyWidth(t *testing.T) {
 	v := viewOf(mirrorOf())
-	v.staleReason, v.lastCurrent = "etcd is not responding: "+strings.Repeat("x", 100), epoch
+	v.staleReason = "etcd is not responding: " + strings.Repeat("x", 100)
+	v.lastCurrent = epoch
 	for width := len("STALE"); width < 200; width++ {
 		require.Regexp(t, `^STALE( for 12s|$)`, screen(t, v, width, 24, 12*time.Second)[0])
 	}
@@ -239,12 +310,15 @@ func TestView_Sizes(t *testing.T) {
 		suffix := []string{"", "/.slots/#1", "/.rw/reader/1", "/.waiting/1"}[i%4]
 		kvs = append(kvs, kv(fmt.Sprint(i, text, suffix), text+"e\u0301"+text, int64(i+1), 1))
 	}
-	v, random := viewOf(mirrorOf(kvs...)), rand.New(rand.NewPCG(1, 1))
+	v := viewOf(mirrorOf(kvs...))
+	random := rand.New(rand.NewPCG(1, 1))
+
 	for width := 1; width <= 120; width++ {
 		height := 1 + random.IntN(30)
 		require.Len(t, paint(t, v.frame(width, height, epoch), width), height)
 		v.scroll(action(random.IntN(int(toEnd) + 1)))
 	}
+
 	v.frame(80, 24, epoch)
 	v.scroll(toEnd)
 	v.scroll(lineDown)
@@ -258,6 +332,7 @@ func BenchmarkView(b *testing.B) {
 		kvs = append(kvs, kv(fmt.Sprintf("orders/%06d", i), "web-1:4711", int64(i+1), int64(i%1000+1)))
 	}
 	m := mirrorOf(kvs...)
+
 	for b.Loop() {
 		viewOf(m).frame(80, 24, epoch)
 	}
