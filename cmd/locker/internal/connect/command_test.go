@@ -1,8 +1,6 @@
 package connect
 
 import (
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -14,17 +12,21 @@ import (
 // resolve returns the settings and the remaining arguments for a command line, environment and
 // configuration file.
 func resolve(t *testing.T, args []string, env map[string]string, file string) (*Settings, []string) {
-	path := filepath.Join(t.TempDir(), "locker.conf")
-	require.NoError(t, os.WriteFile(path, []byte(file), 0o600))
-	t.Setenv(configVariable, path)
+	useConfigFile(t, file)
 	for _, name := range []string{"ETCDCTL_ENDPOINTS", "ETCDCTL_USER", "ETCDCTL_PASSWORD"} {
 		t.Setenv(name, env[name])
 	}
+
 	c := new(Settings)
 	flags := c.Flags()
 	require.NoError(t, flags.Parse(args))
 	require.NoError(t, c.Complete())
 	return c, flags.Args()
+}
+
+// tlsSettings returns the settings that concern TLS, for comparison.
+func tlsSettings(s *Settings) []any {
+	return []any{s.cacert, s.cert, s.key, s.insecureTransport, s.skipVerify}
 }
 
 // A printed command addresses the same cluster wherever it is pasted, and contains no password. In
@@ -61,9 +63,10 @@ func TestCommand(t *testing.T) {
 			require.Equal(t, []string{name}, rest)
 			pastedUser, password := pasted.credentials()
 			require.Equal(t, []string{user, test.password}, []string{pastedUser, password})
-			require.Equal(t, []any{c.cacert, c.cert, c.key, c.insecureTransport, c.skipVerify}, []any{pasted.cacert, pasted.cert, pasted.key, pasted.insecureTransport, pasted.skipVerify})
+			require.Equal(t, tlsSettings(c), tlsSettings(pasted))
 
-			elsewhere, _ := resolve(t, args, map[string]string{"ETCDCTL_ENDPOINTS": "other:1"}, "ETCDCTL_ENDPOINTS=other:2")
+			otherEnv := map[string]string{"ETCDCTL_ENDPOINTS": "other:1"}
+			elsewhere, _ := resolve(t, args, otherEnv, "ETCDCTL_ENDPOINTS=other:2")
 			if c.endpoints == "" {
 				c.endpoints = defaultEndpoints
 			}

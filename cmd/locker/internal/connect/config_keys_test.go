@@ -2,7 +2,6 @@ package connect
 
 import (
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
@@ -11,19 +10,27 @@ import (
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 )
 
+// completeFrom returns the error from resolving the settings for a configuration file and flags.
 func completeFrom(t *testing.T, text string, args ...string) error {
 	t.Helper()
-	path := filepath.Join(t.TempDir(), "locker.conf")
-	require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
-	t.Setenv(configVariable, path)
+	useConfigFile(t, text)
 	t.Setenv("ETCDCTL_ENDPOINTS", "")
+
 	var c Settings
 	require.NoError(t, c.Flags().Parse(args))
 	return c.Complete()
 }
 
 func TestConfig_UnknownKey(t *testing.T) {
-	for _, key := range []string{"ETCDCTL_ENDPOINT", "ETCD_ENDPOINTS", "LOCKER_ENDPOINTS", "etcdctl_endpoints", "SERVERS", "ETCDCTL_DISCOVERY_SRV", "ETCDCTL_PASWORD"} {
+	for _, key := range []string{
+		"ETCDCTL_ENDPOINT",
+		"ETCD_ENDPOINTS",
+		"LOCKER_ENDPOINTS",
+		"etcdctl_endpoints",
+		"SERVERS",
+		"ETCDCTL_DISCOVERY_SRV",
+		"ETCDCTL_PASWORD",
+	} {
 		text := "# production\nETCDCTL_API=3\n" + key + "=secret\n"
 		for _, rest := range []string{"", "ETCDCTL_ENDPOINTS="} {
 			err := completeFrom(t, text+rest)
@@ -31,6 +38,7 @@ func TestConfig_UnknownKey(t *testing.T) {
 			require.NotContains(t, err.Error(), "secret")
 			require.Equal(t, exit.Usage, exit.StatusOf(err))
 		}
+
 		require.NoError(t, completeFrom(t, text+"ETCDCTL_ENDPOINTS=a:1"))
 		require.NoError(t, completeFrom(t, text, "-endpoints", "a:1"))
 	}
@@ -39,9 +47,14 @@ func TestConfig_UnknownKey(t *testing.T) {
 func TestConfig_DefaultEndpoint(t *testing.T) {
 	packaged, err := os.ReadFile("../../../../.ci/packages/locker.conf")
 	require.NoError(t, err)
+
 	for _, text := range []string{
-		"", "ETCDCTL_API=3", "ETCDCTL_USER=u:p\nETCDCTL_DIAL_TIMEOUT=3s\nETCDCTL_WRITE_OUT=json", "TZ=UTC\nhttps_proxy=p:1\nLOCKER_DEBUG=1",
-		string(packaged), strings.ReplaceAll(string(packaged), "#ETCDCTL", "ETCDCTL"),
+		"",
+		"ETCDCTL_API=3",
+		"ETCDCTL_USER=u:p\nETCDCTL_DIAL_TIMEOUT=3s\nETCDCTL_WRITE_OUT=json",
+		"TZ=UTC\nhttps_proxy=p:1\nLOCKER_DEBUG=1",
+		string(packaged),
+		strings.ReplaceAll(string(packaged), "#ETCDCTL", "ETCDCTL"),
 	} {
 		require.NoError(t, completeFrom(t, text), text)
 	}

@@ -14,7 +14,13 @@ import (
 func TestParseConfig(t *testing.T) {
 	assignments, err := parseConfig("\n# A='\n A=b \r\nEMPTY=\nB=\"it's \\$5\"\nexport=1\nA=c:2379,http://d:1")
 	require.NoError(t, err)
-	require.Equal(t, []assignment{{3, "A", "b"}, {4, "EMPTY", ""}, {5, "B", "it's $5"}, {6, "export", "1"}, {7, "A", "c:2379,http://d:1"}}, assignments)
+	require.Equal(t, []assignment{
+		{3, "A", "b"},
+		{4, "EMPTY", ""},
+		{5, "B", "it's $5"},
+		{6, "export", "1"},
+		{7, "A", "c:2379,http://d:1"},
+	}, assignments)
 
 	for text, want := range map[string]string{
 		"\ufeffA=b":                  "b",
@@ -61,7 +67,8 @@ func TestParseConfig_Errors(t *testing.T) {
 
 func TestParseConfig_LineEnds(t *testing.T) {
 	for _, end := range []string{"\n", "\r\n", "\r"} {
-		assignments, err := parseConfig(strings.Join([]string{"# comment", "A=a # comment", "", "B='b'", `C="c"`}, end))
+		text := strings.Join([]string{"# comment", "A=a # comment", "", "B='b'", `C="c"`}, end)
+		assignments, err := parseConfig(text)
 		require.NoError(t, err)
 		require.Equal(t, []assignment{{2, "A", "a"}, {4, "B", "b"}, {5, "C", "c"}}, assignments, "%q", end)
 	}
@@ -87,7 +94,9 @@ func TestParseConfig_Shell(t *testing.T) {
 			if !ok || strings.Contains(text, "\n") {
 				continue
 			}
-			words, parsed = append(words, word), append(parsed, value)
+			words = append(words, word)
+			parsed = append(parsed, value)
+
 			comment, _, _ := strings.Cut(text, "\r") // a CR ends the line
 			for _, line := range []string{"A=" + word, "\ufeffexport A = " + word + " # " + comment + "\r\n"} {
 				assignments, err := parseConfig(line)
@@ -96,6 +105,7 @@ func TestParseConfig_Shell(t *testing.T) {
 			}
 		}
 	}
+
 	require.Greater(t, len(words), 10000)
 	require.Equal(t, parsed, shelltest.Expand(t, "bash", words))
 }
@@ -104,6 +114,7 @@ func FuzzParseConfig(f *testing.F) {
 	f.Add("# comment\nETCDCTL_ENDPOINTS=a:1,b:2\r\n\nETCDCTL_USER='a:b'")
 	f.Add("\ufeffexport A = \"b # c\" # d\nexport A")
 	f.Add("# comment\rA='b\r'\rB=c")
+
 	f.Fuzz(func(t *testing.T, text string) {
 		assignments, err := parseConfig(text)
 		require.True(t, err == nil || assignments == nil)

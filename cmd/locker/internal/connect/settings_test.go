@@ -21,7 +21,12 @@ func TestEndpoints_Path(t *testing.T) {
 }
 
 func TestEndpoints_PasswordIsNotPrinted(t *testing.T) {
-	for _, text := range []string{"https://root:secret@a:1", "root:secret@a:1", "https://root:secret,secret@a:1", "etcd://root:secret@a:1"} {
+	for _, text := range []string{
+		"https://root:secret@a:1",
+		"root:secret@a:1",
+		"https://root:secret,secret@a:1",
+		"etcd://root:secret@a:1",
+	} {
 		t.Setenv("ETCDCTL_ENDPOINTS", text)
 		err := new(Settings).Complete()
 		require.ErrorContains(t, err, "ETCDCTL_ENDPOINTS: an endpoint must not contain credentials")
