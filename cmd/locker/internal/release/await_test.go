@@ -32,10 +32,12 @@ type scene struct {
 	operator   *connect.Conn
 }
 
+// newScene starts a cluster and its two clients. The holder has yet to acquire the lock.
 func newScene(t *testing.T, seed uint64, ttl time.Duration) *scene {
 	s := &scene{cluster: memetcd.New(memetcd.Config{Members: 3})}
 	t.Cleanup(s.cluster.Close)
 	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // let in-flight messages arrive
+
 	network := simnet.New(s.cluster, seed)
 	client := func(name string) (locker.Client, *simnet.Link) {
 		link := network.Link(name, time.Millisecond)
@@ -45,6 +47,7 @@ func newScene(t *testing.T, seed uint64, ttl time.Duration) *scene {
 		t.Cleanup(func() { c.Close() })
 		return c, link
 	}
+
 	s.holder, s.holderLink = client("holder")
 	operator, _ := client("operator")
 	s.operator = new(connect.Settings).NewConn(operator)
@@ -56,6 +59,7 @@ func (s *scene) overwrite(t *testing.T) state.Holder {
 	c := s.operator
 	h, err := state.Lock(t.Context(), c, "job")
 	require.NoError(t, err)
+
 	own, err := c.Etcd.GrantUnrenewed(c.Etcd.Within(t.Context()), time.Hour, keys.PlaceholderTag)
 	require.NoError(t, err)
 	require.NoError(t, changeIfUnmodified(c, h, keys.Put("job", "operator", own)))
@@ -70,6 +74,7 @@ func TestAwaitStop_HolderHasStopped(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			ttl := []time.Duration{3 * time.Second, 15 * time.Second, time.Minute}[seed%3]
 			upTo := func(d time.Duration) time.Duration { return time.Duration(random.Int64N(int64(d))) }
+
 			s := newScene(t, seed, ttl)
 			r := s.holder.Lock("job", "holder", nil)
 			require.NoError(t, r.Err)
@@ -77,7 +82,12 @@ func TestAwaitStop_HolderHasStopped(t *testing.T) {
 
 			var faults sync.WaitGroup
 			defer faults.Wait()
-			after := func(d time.Duration, fault func()) { faults.Go(func() { time.Sleep(d); fault() }) }
+			after := func(d time.Duration, fault func()) {
+				faults.Go(func() {
+					time.Sleep(d)
+					fault()
+				})
+			}
 			if seed%2 == 0 {
 				after(upTo(ttl/3), func() { s.holderLink.Freeze(2 * ttl) })
 			} else {
@@ -86,8 +96,11 @@ func TestAwaitStop_HolderHasStopped(t *testing.T) {
 			for range random.IntN(3) {
 				after(upTo(ttl), s.cluster.ElectLeader)
 			}
-			h, began := s.overwrite(t), time.Now()
+
+			h := s.overwrite(t)
+			began := time.Now()
 			stuck := awaitStop(s.operator.Etcd, "job", h.Lease, ttl)
+
 			require.False(t, r.Held(), "seed %d: released after %v", seed, time.Since(began))
 			require.LessOrEqual(t, time.Since(began), longestWait(ttl), "seed %d", seed)
 			require.False(t, stuck, "seed %d: a partitioned holder is not stuck", seed)
@@ -105,8 +118,11 @@ func TestAwaitStop_PartitionAfterKeepalive(t *testing.T) {
 		lease, err := c.GrantUnrenewed(c.Within(t.Context()), ttl, 1)
 		require.NoError(t, err)
 		time.Sleep(10 * time.Second)
+
 		began := time.Now()
-		time.AfterFunc(5*time.Second, func() { s.cluster.Leader().KeepAlive(context.Background(), &pb.LeaseKeepAliveRequest{ID: lease}) })
+		time.AfterFunc(5*time.Second, func() {
+			s.cluster.Leader().KeepAlive(context.Background(), &pb.LeaseKeepAliveRequest{ID: lease})
+		})
 		awaitStop(c, "job", lease, ttl)
 		require.GreaterOrEqual(t, time.Since(began), 5*time.Second+ttl)
 	})
@@ -121,11 +137,15 @@ func TestAwaitStop_ConnectedHolder(t *testing.T) {
 				s := newScene(t, 1, ttl)
 				r := s.holder.Lock("job", "holder", nil)
 				time.Sleep(3 * time.Second)
-				h, began := s.overwrite(t), time.Now()
+
+				h := s.overwrite(t)
+				began := time.Now()
 				if election {
 					time.AfterFunc(25*time.Second, s.cluster.ElectLeader)
 				}
-				require.True(t, awaitStop(s.operator.Etcd, "job", h.Lease, ttl), "a holder that keeps renewing its lease is reported as stuck")
+
+				stuck := awaitStop(s.operator.Etcd, "job", h.Lease, ttl)
+				require.True(t, stuck, "a holder that keeps renewing its lease is reported as stuck")
 				require.False(t, r.Held())
 				require.Less(t, time.Since(began), 2*ttl/3+stopGrace)
 			})
@@ -145,6 +165,7 @@ func TestAwaitStop_Late(t *testing.T) {
 			r := s.holder.Lock("job", "holder", nil)
 			require.NoError(t, r.Err)
 			time.Sleep(age)
+
 			var holding sync.WaitGroup
 			defer holding.Wait()
 			holding.Go(func() {
@@ -152,14 +173,18 @@ func TestAwaitStop_Late(t *testing.T) {
 				time.Sleep(stopping)
 				s.holder.Close()
 			})
-			stuck = awaitStop(s.operator.Etcd, "job", s.overwrite(t).Lease, ttl)
+
+			h := s.overwrite(t)
+			stuck = awaitStop(s.operator.Etcd, "job", h.Lease, ttl)
 		})
 		return stuck
 	}
+
 	for _, ttl := range []time.Duration{15 * time.Second, time.Minute} {
 		for age := time.Second / 2; age < ttl/3; age += time.Second {
 			for _, idle := range []time.Duration{0, 10 * ttl} {
-				require.False(t, stuck(ttl, idle, age, 100*time.Millisecond), "TTL %v, idle for %v, held for %v", ttl, idle, age)
+				require.False(t, stuck(ttl, idle, age, 100*time.Millisecond),
+					"TTL %v, idle for %v, held for %v", ttl, idle, age)
 			}
 		}
 		require.True(t, stuck(ttl, 0, time.Second, killTimeout), "TTL %v, a new holder", ttl)
@@ -175,12 +200,17 @@ func TestChangeIfUnmodified_Duplicate(t *testing.T) {
 		require.NoError(t, s.holder.Lock("job", "holder", nil).Err)
 		h, err := state.Lock(t.Context(), s.operator, "job")
 		require.NoError(t, err)
-		own, err := s.operator.Etcd.GrantUnrenewed(s.operator.Etcd.Within(t.Context()), time.Hour, keys.PlaceholderTag)
+		limit := s.operator.Etcd.Within(t.Context())
+		own, err := s.operator.Etcd.GrantUnrenewed(limit, time.Hour, keys.PlaceholderTag)
 		require.NoError(t, err)
+
 		for range 2 {
 			require.NoError(t, changeIfUnmodified(s.operator, h, keys.Put("job", "operator", own)))
 		}
-		require.Equal(t, exit.Busy, exit.StatusOf(changeIfUnmodified(s.operator, h, keys.Put("job", "another operator", h.Lease))))
-		require.Equal(t, exit.Busy, exit.StatusOf(Delete(s.operator, h)))
+
+		err = changeIfUnmodified(s.operator, h, keys.Put("job", "another operator", h.Lease))
+		require.Equal(t, exit.Busy, exit.StatusOf(err))
+		err = Delete(s.operator, h)
+		require.Equal(t, exit.Busy, exit.StatusOf(err))
 	})
 }

@@ -25,9 +25,22 @@ func detach(t *testing.T, server *lockertest.Server, operator *connect.Conn) sta
 	t.Helper()
 	_, err := server.NewClient().Lock("doc", "alice", nil).Detach(t.Context(), time.Hour)
 	require.NoError(t, err)
+
 	h, err := state.Lock(t.Context(), operator, "doc")
 	require.NoError(t, err)
 	return h
+}
+
+// interceptedClient returns a client whose unary requests pass through the interceptor before any
+// other. The caller must close it.
+func interceptedClient(t *testing.T, server *lockertest.Server, interceptor grpc.UnaryClientInterceptor) locker.Client {
+	t.Helper()
+	config := server.Config()
+	config.DialOptions = append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(interceptor)}, config.DialOptions...)
+
+	client, err := locker.NewFromConfig(t.Context(), config, 60)
+	require.NoError(t, err)
+	return client
 }
 
 // A lock that changed hands after it was read is left alone, even if the new holder detached it
@@ -39,6 +52,7 @@ func TestDetached_NewHolder(t *testing.T) {
 		old := detach(t, server, c)
 		require.NoError(t, Detached(c, old))
 		next := detach(t, server, c)
+
 		err := Detached(c, old)
 		require.Equal(t, exit.Busy, exit.StatusOf(err))
 		require.EqualError(t, err, "doc was not released because its holder has changed")
@@ -46,7 +60,8 @@ func TestDetached_NewHolder(t *testing.T) {
 		require.NoError(t, err)
 
 		server.Freeze()
-		require.Equal(t, exit.Unreachable, exit.StatusOf(Detached(c, next)), "an outage is not a new holder")
+		err = Detached(c, next)
+		require.Equal(t, exit.Unreachable, exit.StatusOf(err), "an outage is not a new holder")
 		server.Thaw()
 	})
 }
@@ -56,15 +71,19 @@ func TestDetached_NoSpace(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		c := new(connect.Settings).NewConn(server.NewClient())
-		h, waiter := detach(t, server, c), server.NewClient()
+		h := detach(t, server, c)
+		waiter := server.NewClient()
 		go waiter.LockWait(t.Context(), "doc", "bob", nil)
 		synctest.Wait()
 		queued, err := state.Lock(t.Context(), c, "doc")
 		require.NoError(t, err)
 		require.Len(t, queued.Waiters, 1)
+
 		maintenance := pb.NewMaintenanceClient(server.Etcd().ActiveConnection())
-		_, err = maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE})
+		alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE}
+		_, err = maintenance.Alarm(t.Context(), alarm)
 		require.NoError(t, err)
+
 		require.NoError(t, Detached(c, h))
 		_, err = c.Locks.Extend(t.Context(), "doc", h.Token)
 		require.ErrorIs(t, err, locker.ErrLost)
@@ -78,23 +97,26 @@ func TestDetached_NoSpace(t *testing.T) {
 func TestTakeAway_OverwriteWithAnUnknownOutcome(t *testing.T) {
 	server := lockertest.NewServer(t)
 	require.NoError(t, server.NewClient().Lock("doc", "alice", nil).Err)
-	failPuts := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+
+	failPuts := func(
+		ctx context.Context, method string, req, reply any,
+		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
 		err := invoke(ctx, method, req, reply, cc, opts...)
 		if txn, _ := req.(*pb.TxnRequest); len(txn.GetSuccess()) > 0 && txn.Success[0].GetRequestPut() != nil {
 			return rpctypes.ErrGRPCNoSpace
 		}
 		return err
 	}
-	config := server.Config()
-	config.DialOptions = append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(failPuts)}, config.DialOptions...)
-	operator, err := locker.NewFromConfig(t.Context(), config, 60)
-	require.NoError(t, err)
+	operator := interceptedClient(t, server, failPuts)
 	defer operator.Close()
+
 	c := new(connect.Settings).NewConn(operator)
 	h, err := state.Lock(t.Context(), c, "doc")
 	require.NoError(t, err)
 
 	require.Error(t, TakeAway(c, []state.Holder{h}))
+
 	resp, err := server.Etcd().Get(t.Context(), "doc")
 	require.NoError(t, err)
 	require.Len(t, resp.Kvs, 1, "the lock should still be held")
@@ -111,14 +133,14 @@ func TestChangeAll_TakesOneTimeoutAtMost(t *testing.T) {
 			require.True(t, server.NewClient().ReadLock("doc").Lock(t.Context(), "reader").Held())
 		}
 
-		slow := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+		slow := func(
+			ctx context.Context, method string, req, reply any,
+			cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+		) error {
 			time.Sleep(time.Second)
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}
-		config := server.Config()
-		config.DialOptions = append([]grpc.DialOption{grpc.WithChainUnaryInterceptor(slow)}, config.DialOptions...)
-		operator, err := locker.NewFromConfig(t.Context(), config, 60)
-		require.NoError(t, err)
+		operator := interceptedClient(t, server, slow)
 		defer operator.Close()
 
 		c := new(connect.Settings).NewConn(operator)
@@ -147,9 +169,11 @@ func TestJobRecord_SparesKeysWithALease(t *testing.T) {
 		require.NoError(t, err)
 		_, err = server.Etcd().Put(t.Context(), keys.Status("job"), "held", clientv3.WithLease(lease.ID))
 		require.NoError(t, err)
+
 		c := new(connect.Settings).NewConn(client)
 		tick, err := state.Lock(t.Context(), c, keys.Tick("job"))
 		require.NoError(t, err)
+
 		_, others, err := JobRecord(c, tick)
 		require.NoError(t, err)
 		require.Equal(t, []string{keys.Run("job")}, others)

@@ -22,7 +22,9 @@ func TestAnnouncer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		server.NewClient().Lock("job", "first", nil)
-		waiter, say := new(connect.Settings).NewConn(server.NewClient()), announcer{}
+		waiter := new(connect.Settings).NewConn(server.NewClient())
+
+		var say announcer
 		var waiting sync.WaitGroup
 		waiting.Go(func() { waiter.Locks.LockWait(t.Context(), "job", "second", nil) })
 		stop := say.follow(t.Context(), waiter, "job", "job", 0)
@@ -30,13 +32,16 @@ func TestAnnouncer(t *testing.T) {
 		server.Freeze() // makes the wait fail, after which `locker run` would retry
 		waiting.Wait()
 		stop()
+
 		stop = say.follow(t.Context(), waiter, "job", "job", 0)
 		time.Sleep(6 * time.Minute)
 		server.Thaw()
 		stop()
+
 		say.acquired()
 		synctest.Wait()
 	})
+
 	require.Regexp(t, `^locker: waiting for job, held by first; next in the queue
 locker: waiting for job for 5m1s, held by first; next in the queue
 locker: waiting for job for 11m\d+s
@@ -52,12 +57,15 @@ func TestAnnouncer_Detached(t *testing.T) {
 		server := lockertest.NewServer(t)
 		_, err := server.NewClient().Lock("job", "first", nil).Detach(t.Context(), 7*time.Minute)
 		require.NoError(t, err)
-		waiter, say := new(connect.Settings).NewConn(server.NewClient()), announcer{}
+		waiter := new(connect.Settings).NewConn(server.NewClient())
+
+		var say announcer
 		stop := say.follow(t.Context(), waiter, "job", "job", 0)
 		require.NoError(t, waiter.Locks.LockWait(t.Context(), "job", "second", nil).Err)
 		stop()
 		synctest.Wait()
 	})
+
 	require.Regexp(t, `^locker: waiting for job, held by first, detached, expires in 6m5\ds; next in the queue
 locker: waiting for job for 5m1s, held by first, detached, expires in 1m5\ds; next in the queue
 $`, stderr())
@@ -80,12 +88,14 @@ func TestAnnouncer_Outage(t *testing.T) {
 func captureStderr(t *testing.T) (read func() string) {
 	output, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
 	require.NoError(t, err)
+
 	stderr := os.Stderr
 	os.Stderr = output
 	t.Cleanup(func() {
 		os.Stderr = stderr
 		output.Close()
 	})
+
 	return func() string {
 		text, err := os.ReadFile(output.Name())
 		require.NoError(t, err)

@@ -43,14 +43,18 @@ func TestSplit_Slips(t *testing.T) {
 		require.NoError(t, forced.split(args), names)
 		require.Equal(t, strings.Fields(names), forced.names)
 	}
-	require.ErrorContains(t, new(Options).split([]string{"cleanup", "—", "ls"}), "typographic dash")
-	require.ErrorContains(t, new(Options).split(strings.Fields("cleanup ssh -n db-2 -- ls")), "missing -- before ssh")
+
+	err := new(Options).split([]string{"cleanup", "—", "ls"})
+	require.ErrorContains(t, err, "typographic dash")
+	err = new(Options).split(strings.Fields("cleanup ssh -n db-2 -- ls"))
+	require.ErrorContains(t, err, "missing -- before ssh")
 }
 
 func TestSplit_Names(t *testing.T) {
 	for _, names := range []string{
 		"backup", "backup test", "ssh", "docker", "/usr/bin/ssh", "deploy ssh", "deploy docker", "docker registry",
-		"docker run", "deploy docker registry", "docker build run tests", "web deploy/ssh db", "web /services/ssh db", "2025–2026", "-- –name",
+		"docker run", "deploy docker registry", "docker build run tests",
+		"web deploy/ssh db", "web /services/ssh db", "2025–2026", "-- –name",
 	} {
 		var o Options
 		require.NoError(t, o.split(strings.Fields(names+" -- ssh db-2 -- ls –l")), names)
@@ -65,7 +69,9 @@ func TestSplit_ProgramOutsideBin(t *testing.T) {
 	}
 	program := filepath.Join(t.TempDir(), "kubectl")
 	require.NoError(t, os.WriteFile(program, nil, 0o700))
-	require.ErrorContains(t, new(Options).split([]string{"cleanup", program, "exec", "db-0", "--", "ls"}), "missing --")
+
+	err := new(Options).split([]string{"cleanup", program, "exec", "db-0", "--", "ls"})
+	require.ErrorContains(t, err, "missing --")
 }
 
 func TestSplit_FlagAfterName(t *testing.T) {
@@ -85,11 +91,15 @@ func TestSplit_NeverReinterprets(t *testing.T) {
 		for i := range args {
 			args[i] = words[random.IntN(len(words))]
 		}
+
 		checked, forced := Options{}, Options{forceNames: true}
-		if checked.split(args) == nil {
-			require.NoError(t, forced.split(args))
-			require.Equal(t, forced.names, checked.names)
-			require.Equal(t, forced.argv, checked.argv)
+		err := checked.split(args)
+		if err != nil {
+			continue
 		}
+
+		require.NoError(t, forced.split(args))
+		require.Equal(t, forced.names, checked.names)
+		require.Equal(t, forced.argv, checked.argv)
 	}
 }

@@ -24,19 +24,24 @@ import (
 // intercepted returns a connection that calls hook before and after each unary request, with the
 // request's name and "sent" or "applied".
 func intercepted(t *testing.T, server *lockertest.Server, hook func(event string)) *connect.Conn {
+	intercept := func(
+		ctx context.Context, method string, req, reply any,
+		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
+		hook(path.Base(method) + " sent")
+		defer hook(path.Base(method) + " applied")
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
 	config := server.Config()
-	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(
-		func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			hook(path.Base(method) + " sent")
-			defer hook(path.Base(method) + " applied")
-			return invoke(ctx, method, req, reply, cc, opts...)
-		}))
+	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(intercept))
+
 	c, err := locker.NewFromConfig(t.Context(), config, 15)
 	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	return new(connect.Settings).NewConn(c)
 }
 
+// A writerFunc is a function that implements [io.Writer].
 type writerFunc func([]byte) (int, error)
 
 func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
@@ -44,10 +49,18 @@ func (f writerFunc) Write(p []byte) (int, error) { return f(p) }
 // Wherever a signal strikes before the token is written, neither a lock nor a lease is left. Once
 // the token is written, the lock stays held.
 func TestDetach_Signal(t *testing.T) {
-	for _, moment := range []string{"LeaseGrant sent", "LeaseGrant applied", "Txn sent", "Txn applied", "write blocked", "LeaseRevoke sent"} {
+	for _, moment := range []string{
+		"LeaseGrant sent",
+		"LeaseGrant applied",
+		"Txn sent",
+		"Txn applied",
+		"write blocked",
+		"LeaseRevoke sent",
+	} {
 		t.Run(moment, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				server, signals := lockertest.NewServer(t), make(chan os.Signal, 1)
+				server := lockertest.NewServer(t)
+				signals := make(chan os.Signal, 1)
 				var armed atomic.Bool
 				strike := func(event string) {
 					if event == moment && armed.CompareAndSwap(true, false) {
@@ -56,7 +69,9 @@ func TestDetach_Signal(t *testing.T) {
 					}
 				}
 				c := intercepted(t, server, strike)
-				h := &held{Conn: c, reports: []locker.Report{c.Locks.Lock("a", "ci", nil)}, signals: signals}
+				r := c.Locks.Lock("a", "ci", nil)
+				h := &held{Conn: c, reports: []locker.Report{r}, signals: signals}
+
 				armed.Store(true)
 				var printed atomic.Bool
 				err := h.detach("a", time.Hour, writerFunc(func(p []byte) (int, error) {
@@ -66,6 +81,7 @@ func TestDetach_Signal(t *testing.T) {
 				}))
 				require.False(t, armed.Load(), "the moment never came")
 				defer time.Sleep(time.Second) // lets a blocked write return
+
 				leases, leaseErr := server.Etcd().Leases(t.Context())
 				require.NoError(t, leaseErr)
 				_, getErr := server.NewClient().Get("a")
@@ -86,14 +102,19 @@ func TestDetach_Signal(t *testing.T) {
 // After a signal, acquire doesn't wait out an outage to undo the Detach.
 func TestDetach_SignalDuringAnOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, signals := lockertest.NewServer(t), make(chan os.Signal, 1)
+		server := lockertest.NewServer(t)
+		signals := make(chan os.Signal, 1)
 		c := new(connect.Settings).NewConn(server.NewClient())
-		h := &held{Conn: c, reports: []locker.Report{c.Locks.Lock("a", "ci", nil)}, signals: signals}
+		r := c.Locks.Lock("a", "ci", nil)
+		h := &held{Conn: c, reports: []locker.Report{r}, signals: signals}
+
 		server.Freeze()
 		time.AfterFunc(time.Second, func() { signals <- syscall.SIGTERM })
 		began := time.Now()
-		require.Equal(t, exit.BySignal(syscall.SIGTERM), h.detach("a", time.Hour, io.Discard))
+		err := h.detach("a", time.Hour, io.Discard)
+		require.Equal(t, exit.BySignal(syscall.SIGTERM), err)
 		require.Equal(t, time.Second+cleanupTimeout, time.Since(began))
+
 		server.Thaw()
 		time.Sleep(undoTimeout) // lets the abandoned cleanup finish
 	})
@@ -102,7 +123,11 @@ func TestDetach_SignalDuringAnOutage(t *testing.T) {
 // An outage that outlasts two request timeouts doesn't leave the lock behind, whether it begins
 // before or after etcd has detached the lock.
 func TestDetach_Outage(t *testing.T) {
-	for moment, status := range map[string]int{"LeaseGrant sent": exit.Unreachable, "Txn sent": exit.Unreachable, "Txn applied": exit.Other} {
+	for moment, status := range map[string]int{
+		"LeaseGrant sent": exit.Unreachable,
+		"Txn sent":        exit.Unreachable,
+		"Txn applied":     exit.Other,
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			server := lockertest.NewServer(t)
 			var armed atomic.Bool
@@ -112,10 +137,14 @@ func TestDetach_Outage(t *testing.T) {
 					time.AfterFunc(12*time.Second, server.Thaw)
 				}
 			})
-			h := &held{Conn: c, reports: []locker.Report{c.Locks.Lock("a", "ci", nil)}}
+			r := c.Locks.Lock("a", "ci", nil)
+			h := &held{Conn: c, reports: []locker.Report{r}}
+
 			armed.Store(true)
-			err := h.detach("a", time.Hour, writerFunc(func([]byte) (int, error) { return 0, io.ErrClosedPipe }))
+			closedPipe := writerFunc(func([]byte) (int, error) { return 0, io.ErrClosedPipe })
+			err := h.detach("a", time.Hour, closedPipe)
 			require.Equal(t, status, exit.StatusOf(err), moment)
+
 			time.Sleep(3 * time.Second)
 			leases, err := server.Etcd().Leases(t.Context())
 			require.NoError(t, err)
@@ -129,10 +158,13 @@ func TestDetach_Lost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		c := new(connect.Settings).NewConn(server.NewClient())
-		h := &held{Conn: c, reports: []locker.Report{c.Locks.Lock("a", "ci", nil)}}
+		r := c.Locks.Lock("a", "ci", nil)
+		h := &held{Conn: c, reports: []locker.Report{r}}
 		server.Delete("a")
+
 		var out strings.Builder
-		require.Equal(t, exit.Lost, exit.StatusOf(h.detach("a", time.Hour, &out)))
+		err := h.detach("a", time.Hour, &out)
+		require.Equal(t, exit.Lost, exit.StatusOf(err))
 		require.Empty(t, out.String())
 	})
 }

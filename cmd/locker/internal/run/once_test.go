@@ -24,14 +24,18 @@ import (
 // default limit.
 func TestRunOnce_NextTick(t *testing.T) {
 	for args, interval := range map[string]time.Duration{
-		"-every 10m": 10 * time.Minute, "-every 10m -from 3m": 10 * time.Minute,
-		"-every 1d": 24 * time.Hour, "-every 1d -from 12h": 24 * time.Hour, "-every 1w -from 5d": 7 * 24 * time.Hour,
+		"-every 10m":          10 * time.Minute,
+		"-every 10m -from 3m": 10 * time.Minute,
+		"-every 1d":           24 * time.Hour,
+		"-every 1d -from 12h": 24 * time.Hour,
+		"-every 1w -from 5d":  7 * 24 * time.Hour,
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			flags := cli.NewFlagSet()
 			o := NewOptions(flags)
 			require.NoError(t, flags.Parse(strings.Fields(args)))
 			require.NoError(t, o.complete([]string{"job", "--", "true"}, "cron"))
+
 			c := new(connect.Settings).NewConn(lockertest.NewServer(t).NewClient())
 			r := c.Locks.Lock("job", o.value, nil)
 			require.NoError(t, r.Err)
@@ -41,6 +45,7 @@ func TestRunOnce_NextTick(t *testing.T) {
 			require.NoError(t, err)
 
 			require.NoError(t, h.runOnce(*o, func() error { return nil }))
+
 			recorded, err := state.Job(t.Context(), c, "job")
 			require.NoError(t, err)
 			require.Equal(t, interval, recorded.Next.Sub(recorded.Tick), args)
@@ -57,18 +62,28 @@ func TestRunOnce_KilledBySignal(t *testing.T) {
 			c := new(connect.Settings).NewConn(server.NewClient())
 			r := c.Locks.Lock("job", "cron", nil)
 			require.NoError(t, r.Err)
-			h := held{Conn: c, reports: []locker.Report{r}, lockCtx: context.Background(), job: job.Job{Name: "job"}, hasErrorMessage: true}
+			h := held{
+				Conn:            c,
+				reports:         []locker.Report{r},
+				lockCtx:         context.Background(),
+				job:             job.Job{Name: "job"},
+				hasErrorMessage: true,
+			}
 			if frozen {
 				server.Freeze()
 				defer server.Thaw()
 			}
+
 			began := time.Now()
 			killed := exit.BySignal(syscall.SIGKILL)
-			require.Equal(t, killed, h.runOnce(Options{names: []string{"job"}, tick: began}, func() error { return killed }))
+			err := h.runOnce(Options{names: []string{"job"}, tick: began}, func() error { return killed })
+			require.Equal(t, killed, err)
 			require.NoError(t, h.releaseAll())
 			require.LessOrEqual(t, time.Since(began), cleanupTimeout)
+
 			if !frozen {
-				j, err := state.Job(t.Context(), new(connect.Settings).NewConn(server.NewClient()), "job")
+				observer := new(connect.Settings).NewConn(server.NewClient())
+				j, err := state.Job(t.Context(), observer, "job")
 				require.NoError(t, err)
 				require.NotEmpty(t, j.Failing())
 			}
@@ -86,25 +101,30 @@ func TestRunOnce_CutShort(t *testing.T) {
 		require.NoError(t, err)
 		defer client.Close()
 		c := new(connect.Settings).NewConn(client)
+
 		attempt := func(tick time.Time, run func() error) error {
 			r := c.Locks.Lock("job", "cron", nil)
 			require.NoError(t, r.Err)
 			defer r.Unlock()
+
 			o := Options{names: []string{"job"}, tick: tick, every: cli.Duration(day)}
 			h := &held{Conn: c, reports: []locker.Report{r}, lockCtx: context.Background()}
 			h.job, err = h.readJob(t.Context(), o)
 			require.NoError(t, err)
 			return h.runOnce(o, run)
 		}
+
 		first := job.TickOf(time.Now(), day, 0)
 		require.NoError(t, attempt(first, func() error { return nil }))
+
 		time.Sleep(day)
 		second := first.Add(day)
-		require.Equal(t, exit.Other, exit.StatusOf(attempt(second, func() error {
+		err = attempt(second, func() error {
 			server.Freeze()
 			time.AfterFunc(12*time.Second, server.Thaw)
 			return errCutShort
-		})))
+		})
+		require.Equal(t, exit.Other, exit.StatusOf(err))
 		require.NoError(t, attempt(second, func() error { return errors.New("the job ran again") }))
 
 		j, err := state.Job(t.Context(), c, "job")

@@ -20,17 +20,21 @@ import (
 // that host's success.
 func TestRecordUnstartable_OtherHost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, tick := lockertest.NewServer(t), time.Now()
+		server := lockertest.NewServer(t)
+		tick := time.Now()
 		other := server.NewClient()
 		var sent atomic.Int32
 		c := intercepted(t, server, func(event string) {
 			if event == "Txn sent" && sent.Add(1) == 2 { // between the read and the write
-				ran, err := other.Once(t.Context(), "job", "db-2", tick, func(context.Context, int64) error { return nil })
+				succeed := func(context.Context, int64) error { return nil }
+				ran, err := other.Once(t.Context(), "job", "db-2", tick, succeed)
 				require.NoError(t, err)
 				require.True(t, ran)
 			}
 		})
+
 		require.NoError(t, recordUnstartable(c, Options{names: []string{"job"}, value: "db-1", tick: tick}))
+
 		j, err := state.Job(t.Context(), c, "job")
 		require.NoError(t, err)
 		require.Equal(t, "db-2", j.Success.Value)
@@ -41,6 +45,7 @@ func TestRecordUnstartable_OtherHost(t *testing.T) {
 func TestRecordUnstartable_ReservedName(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := new(connect.Settings).NewConn(lockertest.NewServer(t).NewClient())
-		require.ErrorIs(t, recordUnstartable(c, Options{names: []string{"a/.waiting"}, value: "db-1", tick: time.Now()}), locker.ErrInvalidName)
+		err := recordUnstartable(c, Options{names: []string{"a/.waiting"}, value: "db-1", tick: time.Now()})
+		require.ErrorIs(t, err, locker.ErrInvalidName)
 	})
 }

@@ -29,12 +29,22 @@ func TestJobsUnder(t *testing.T) {
 		_, err := etcd.Txn(t.Context()).Then(ops...).Commit()
 		require.NoError(t, err)
 	}
+
 	began := time.Date(2026, 1, 31, 2, 0, 1, 0, time.UTC)
-	run := keys.Success{Tick: began.Truncate(24 * time.Hour), Began: began, Ended: began.Add(time.Hour), Value: "a value\nwith spaces  "}
-	put(clientv3.OpPut("night/db/.once", "2026-01-31T00:00:00Z"), clientv3.OpPut("night/db/.once/run", keys.FormatRun(run.Began, run.Ended, run.Value)))
+	run := keys.Success{
+		Tick:  began.Truncate(24 * time.Hour),
+		Began: began,
+		Ended: began.Add(time.Hour),
+		Value: "a value\nwith spaces  ",
+	}
+	put(
+		clientv3.OpPut("night/db/.once", "2026-01-31T00:00:00Z"),
+		clientv3.OpPut("night/db/.once/run", keys.FormatRun(run.Began, run.Ended, run.Value)),
+	)
 	put(clientv3.OpPut("night/files/.once", "1970-01-01T00:00:00.000000052Z"))
 	put(clientv3.OpPut("night/other/.once", "of another program"))
 	put(clientv3.OpPut("night/held", "a lock"))
+
 	for _, name := range []string{"night/new", "night/retired"} {
 		c.Locks.Once(t.Context(), name, "v", time.Now(), func(context.Context, int64) error {
 			if name == "night/new" {
@@ -49,7 +59,8 @@ func TestJobsUnder(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, jobs, 3)
 	require.Equal(t, job.Job{Name: "night/db", Record: keys.Record{Tick: run.Tick, Success: run}}, jobs[0])
-	require.Equal(t, fmt.Sprintf("%s by %q", run.Ended.Local().Format("2006-01-02 15:04"), run.Value), jobs[0].String())
+	ended := run.Ended.Local().Format("2006-01-02 15:04")
+	require.Equal(t, fmt.Sprintf("%s by %q", ended, run.Value), jobs[0].String())
 	require.Equal(t, "for 52", jobs[1].String())
 	require.Zero(t, jobs[1].End())
 	require.Equal(t, "night/new", jobs[2].Name)
@@ -71,8 +82,10 @@ type requests struct{ sent, denied atomic.Int64 }
 
 // connect returns a connection that is denied any request that mentions one of the texts.
 func (r *requests) connect(t *testing.T, server *lockertest.Server, forbidden ...string) *connect.Conn {
-	config := server.Config()
-	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	intercept := func(
+		ctx context.Context, method string, req, reply any,
+		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
 		if strings.HasSuffix(method, "/Txn") {
 			r.sent.Add(1)
 		}
@@ -83,11 +96,15 @@ func (r *requests) connect(t *testing.T, server *lockertest.Server, forbidden ..
 			}
 		}
 		return invoke(ctx, method, req, reply, cc, opts...)
-	}))
+	}
+	config := server.Config()
+	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(intercept))
+
 	client, err := locker.NewFromConfig(t.Context(), config, 15)
 	require.NoError(t, err)
 	t.Cleanup(func() { client.Close() })
-	r.sent.Store(0)
+
+	r.sent.Store(0) // connecting doesn't count
 	return new(connect.Settings).NewConn(client)
 }
 
@@ -99,6 +116,7 @@ func TestJobs_ReadsInBatches(t *testing.T) {
 		for i := range names {
 			names[i] = fmt.Sprint("job", i)
 		}
+
 		jobs, err := Jobs(t.Context(), c, names...)
 		require.NoError(t, err)
 		require.Len(t, jobs, len(names))
@@ -111,12 +129,15 @@ func TestJobs_MissingPermissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		names := []string{"all", "no-status", "only-tick"}
+		succeed := func(context.Context, int64) error { return nil }
 		for _, name := range names {
-			_, err := server.NewClient().Once(t.Context(), name, "v", time.Now(), func(context.Context, int64) error { return nil })
+			_, err := server.NewClient().Once(t.Context(), name, "v", time.Now(), succeed)
 			require.NoError(t, err)
 		}
+
 		var r requests
 		c := r.connect(t, server, "no-status/.once/status", "only-tick/.once/", "nothing/")
+
 		jobs, err := Jobs(t.Context(), c, names...)
 		require.NoError(t, err)
 		for denied, j := range jobs {

@@ -8,9 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
@@ -25,13 +24,20 @@ func TestKeyspace_Plain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		etcd := server.Etcd()
-		for key, value := range map[string]string{"p": "by hand", "p/other": "of another program", "p/job/.once": "2026-05-01T00:00:00Z", "p/no-job/.once": "x"} {
+		for key, value := range map[string]string{
+			"p":              "by hand",
+			"p/other":        "of another program",
+			"p/job/.once":    "2026-05-01T00:00:00Z",
+			"p/no-job/.once": "x",
+		} {
 			_, err := etcd.Put(t.Context(), key, value)
 			require.NoError(t, err)
 		}
+
 		names := func(prefix string) string {
 			k, err := Read(t.Context(), conn(server), Selection{Prefix: prefix})
 			require.NoError(t, err)
+
 			var all []string
 			for _, h := range k.Holders() {
 				all = append(all, h.Name+" "+h.Value)
@@ -41,13 +47,16 @@ func TestKeyspace_Plain(t *testing.T) {
 			}
 			return strings.Join(all, ", ")
 		}
+
 		require.NotContains(t, names(""), "by hand")
 		require.Contains(t, names("p"), "p by hand, p/job 2026-05-01")
+
 		c := server.NewClient()
 		var waiting sync.WaitGroup
 		waiting.Go(func() { c.LockWait(t.Context(), "p/other", "waiter", nil) })
 		synctest.Wait()
 		require.Contains(t, names("p/o"), "p/other of another program")
+
 		_, err := etcd.Delete(t.Context(), "p/other")
 		require.NoError(t, err)
 		waiting.Wait()
@@ -55,6 +64,7 @@ func TestKeyspace_Plain(t *testing.T) {
 	})
 }
 
+// conn returns the CLI's connection for a new client of the server.
 func conn(server *lockertest.Server) *connect.Conn {
 	return new(connect.Settings).NewConn(server.NewClient())
 }
@@ -68,10 +78,15 @@ func TestSelect(t *testing.T) {
 			require.NoError(t, c.Locks.Lock(name, "holder", nil).Err)
 		}
 		require.NoError(t, c.Locks.ReadLock("catalog").LockWait(t.Context(), "reader").Err)
-		for key, value := range map[string]string{"night/orders/.once": "2026-05-01T00:00:00Z", "data/orders/7": "of another program", "deploy": "by hand"} {
+		for key, value := range map[string]string{
+			"night/orders/.once": "2026-05-01T00:00:00Z",
+			"data/orders/7":      "of another program",
+			"deploy":             "by hand",
+		} {
 			_, err := server.Etcd().Put(t.Context(), key, value)
 			require.NoError(t, err)
 		}
+
 		for arg, want := range map[string][]string{
 			"*orders/7":     {"shop/orders/7"},
 			"*orders":       {"shop/orders/7", "shop/orders/8", "night/orders"},
@@ -87,6 +102,7 @@ func TestSelect(t *testing.T) {
 			require.NoError(t, err)
 			k, err := Read(t.Context(), c, s)
 			require.NoError(t, err)
+
 			var names []string
 			for _, h := range k.Holders() {
 				names = append(names, h.Label())
@@ -97,6 +113,7 @@ func TestSelect(t *testing.T) {
 			require.Equal(t, want, names, arg)
 			require.Len(t, k.KVs, len(want), arg)
 		}
+
 		_, err := Select(t.Context(), c, "*\xff")
 		require.Equal(t, exit.Usage, exit.StatusOf(err))
 	})
