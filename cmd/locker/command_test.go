@@ -16,6 +16,7 @@ func stubbed(t *testing.T, name string, do func(args []string) error) *invocatio
 	t.Helper()
 	c, err := findCommand(name)
 	require.NoError(t, err)
+
 	in := c.prepare(new(connect.Settings))
 	in.action = do
 	return in
@@ -39,10 +40,15 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 	} {
 		words := strings.Fields(line)
 		var args, flags []string
-		in := stubbed(t, words[0], func(rest []string) error { args = rest; return nil })
+		in := stubbed(t, words[0], func(rest []string) error {
+			args = rest
+			return nil
+		})
 		before := map[string]string{}
 		in.ownFlags.VisitAll(func(f *flag.Flag) { before[f.Name] = f.Value.String() })
+
 		require.NoError(t, in.run(words[1:]), line)
+
 		in.ownFlags.VisitAll(func(f *flag.Flag) {
 			if f.Value.String() != before[f.Name] {
 				flags = append(flags, f.Name+"="+f.Value.String())
@@ -55,20 +61,33 @@ func TestParse_FlagsAfterNames(t *testing.T) {
 
 func TestDispatch_Suggestions(t *testing.T) {
 	for line, want := range map[string]string{
-		"lsit": "list", "ls": "list", "LIST": "list", "lists": "list", "unlock a": "release", "relase a": "release", "rel": "release", "renew": "extend",
-		"status": "list or locker check", "help rnu": "run", "hlep": "help", "wotch": "watch", "—version": "version",
+		"lsit":     "list",
+		"ls":       "list",
+		"LIST":     "list",
+		"lists":    "list",
+		"unlock a": "release",
+		"relase a": "release",
+		"rel":      "release",
+		"renew":    "extend",
+		"status":   "list or locker check",
+		"help rnu": "run",
+		"hlep":     "help",
+		"wotch":    "watch",
+		"—version": "version",
 	} {
 		err := dispatch(strings.Fields(line))
 		require.ErrorContains(t, err, "did you mean locker "+want+"?", line)
 		require.Equal(t, exit.Usage, exit.StatusOf(err))
 	}
+
 	for _, name := range []string{"frob", "", "x"} {
 		require.ErrorContains(t, dispatch([]string{name}), "; see locker help")
 	}
 }
 
 func TestWithName_UnknownFlag(t *testing.T) {
-	require.ErrorContains(t, stubbed(t, "get", nil).withName([]string{"a", "-pasword=secret"}, nil), `"-pasword" is an unknown flag`)
+	err := stubbed(t, "get", nil).withName([]string{"a", "-pasword=secret"}, nil)
+	require.ErrorContains(t, err, `"-pasword" is an unknown flag`)
 }
 
 // The help fits a standard terminal, which would otherwise break lines in the middle of words.
@@ -78,6 +97,7 @@ func TestHelp_Width(t *testing.T) {
 	for _, c := range commands() {
 		c.prepare(new(connect.Settings)).help(&help)
 	}
+
 	for line := range strings.SplitSeq(help.String(), "\n") {
 		require.LessOrEqual(t, len(line), 80, line)
 	}
@@ -91,7 +111,11 @@ func TestOverview_ConfigVariable(t *testing.T) {
 
 // Package flag quotes a rejected value in its error, which cron would then mail.
 func TestDispatch_CredentialsInEndpoints(t *testing.T) {
-	for _, line := range []string{"-endpoints root:secret@a:1 get a", "get a --endpoints=https://root:secret@a:1", "run -endpoints root:secret@a:1 a -- true"} {
+	for _, line := range []string{
+		"-endpoints root:secret@a:1 get a",
+		"get a --endpoints=https://root:secret@a:1",
+		"run -endpoints root:secret@a:1 a -- true",
+	} {
 		err := dispatch(strings.Fields(line))
 		require.ErrorContains(t, err, "-endpoints: an endpoint must not contain credentials", line)
 		require.NotContains(t, err.Error(), "secret", line)

@@ -17,7 +17,7 @@ import (
 // internal/etcd. It may name clientv3.Config, but has no way to get a client or a connection.
 func TestNoPlainEtcdClient(t *testing.T) {
 	files := 0
-	require.NoError(t, filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
+	err := filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
 		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
 			return err
 		}
@@ -25,20 +25,37 @@ func TestNoPlainEtcdClient(t *testing.T) {
 		if err != nil {
 			return err
 		}
+
 		files++
-		for _, spec := range file.Imports {
-			if spec.Name == nil || spec.Name.Name != "clientv3" || spec.Path.Value != `"go.etcd.io/etcd/client/v3"` {
-				assert.NotRegexp(t, `etcd/client/|google.golang.org/grpc|locker/internal/etcd/`, spec.Path.Value, path)
-			}
-		}
-		for node := range ast.Preorder(file) {
-			if s, ok := node.(*ast.SelectorExpr); ok {
-				if pkg, ok := s.X.(*ast.Ident); ok && pkg.Name == "clientv3" {
-					assert.Equal(t, "Config", s.Sel.Name, "%s uses clientv3", path)
-				}
-			}
-		}
+		checkImports(t, path, file)
+		checkUsesOfClientv3(t, path, file)
 		return nil
-	}))
+	})
+	require.NoError(t, err)
 	require.Greater(t, files, 40)
+}
+
+// checkImports asserts that the only way for a file to reach etcd's client or gRPC is an import
+// named clientv3.
+func checkImports(t *testing.T, path string, file *ast.File) {
+	for _, spec := range file.Imports {
+		namedClientv3 := spec.Name != nil && spec.Name.Name == "clientv3"
+		if namedClientv3 && spec.Path.Value == `"go.etcd.io/etcd/client/v3"` {
+			continue
+		}
+		assert.NotRegexp(t, `etcd/client/|google.golang.org/grpc|locker/internal/etcd/`, spec.Path.Value, path)
+	}
+}
+
+// checkUsesOfClientv3 asserts that a file uses nothing from clientv3 but Config.
+func checkUsesOfClientv3(t *testing.T, path string, file *ast.File) {
+	for node := range ast.Preorder(file) {
+		selector, ok := node.(*ast.SelectorExpr)
+		if !ok {
+			continue
+		}
+		if pkg, ok := selector.X.(*ast.Ident); ok && pkg.Name == "clientv3" {
+			assert.Equal(t, "Config", selector.Sel.Name, "%s uses clientv3", path)
+		}
+	}
 }

@@ -29,6 +29,7 @@ func TestListTable(t *testing.T) {
 	}
 	plain := door("by hand", 9)
 	plain.Lease = 0
+
 	for what, test := range map[string]struct {
 		held []keys.Holder
 		want string
@@ -42,16 +43,26 @@ func TestListTable(t *testing.T) {
 		"during a handoff":             {[]keys.Holder{door("", 0, "write w")}, "c - - - 1"},
 		"during a forced release":      {[]keys.Holder{door("locker release on h:1", 4, "write w")}, "c locker release on h:1 4 4 1"},
 		"a key without a lease":        {[]keys.Holder{plain}, "c/.rw/door by hand 9 0 0"},
-		"other locks around": {[]keys.Holder{{Name: "c", Value: "l", Token: 1, Lease: 1}, door("write w", 4), {Name: "d/.rw/reader/a", Value: "a", Token: 3, Lease: 3}, {Name: "e", Value: "read l", Token: 2, Lease: 2}},
-			"c l 1 1 0|c writer w 4 4 0|d reader a 3 3 0|e read l 2 2 0"},
+		"other locks around": {
+			[]keys.Holder{
+				{Name: "c", Value: "l", Token: 1, Lease: 1},
+				door("write w", 4),
+				{Name: "d/.rw/reader/a", Value: "a", Token: 3, Lease: 3},
+				{Name: "e", Value: "read l", Token: 2, Lease: 2},
+			},
+			"c l 1 1 0|c writer w 4 4 0|d reader a 3 3 0|e read l 2 2 0",
+		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			var table strings.Builder
 			require.NoError(t, listTable(&table, state.AsShown(test.held), nil))
+
 			var lines []string
 			for line := range strings.Lines(table.String()) {
 				// Collapse the padding, and strip the leading zeros of lease IDs.
-				lines = append(lines, strings.ReplaceAll(strings.Join(strings.Fields(line), " "), strings.Repeat("0", 15), ""))
+				line = strings.Join(strings.Fields(line), " ")
+				line = strings.ReplaceAll(line, strings.Repeat("0", 15), "")
+				lines = append(lines, line)
 			}
 			require.Equal(t, test.want, strings.Join(lines[1:], "|"))
 		})
@@ -68,15 +79,18 @@ func TestList_Detached(t *testing.T) {
 		_, err := holder.Lock("b", "alice", nil).Detach(t.Context(), 5*time.Minute)
 		require.NoError(t, err)
 		time.Sleep(200*time.Second + time.Second/2)
+
 		c := new(connect.Settings).NewConn(server.NewClient())
 		k, err := state.Read(t.Context(), c, state.Selection{})
 		require.NoError(t, err)
 		held := k.Holders()
+
 		expect := func(text, json string) {
 			t.Helper()
 			var out strings.Builder
 			require.NoError(t, listClients(&out, held, nil))
 			require.Equal(t, "a  held by web\nb  held by alice"+text+"\n", out.String())
+
 			out.Reset()
 			require.NoError(t, listJSON(&out, held, nil))
 			require.Regexp(t, `^{"name":"a".*"mode":""}\n{"name":"b".*"mode":""`+json+`}\n$`, out.String())

@@ -34,11 +34,18 @@ func tickOnly(tick time.Time) keys.Record {
 	return keys.Record{Tick: tick, Success: keys.Success{Tick: tick}}
 }
 
+// failed returns the record after an attempt that ended an hour ago with the given outcome.
 func failed(r keys.Record, outcome keys.Outcome) keys.Record {
 	return r.Fail(keys.Attempt{Tick: now, Ended: now.Add(-time.Hour), Outcome: outcome}).Record
 }
 
+// free looks up a lock's holder, and never finds one.
 func free(string) string { return "" }
+
+// statusLine returns what check prints for the jobs now, with the default limit and no lock held.
+func statusLine(jobs ...job.Job) string {
+	return Line(Jobs(jobs, now, 0 /* within */, free))
+}
 
 func TestJobs_One(t *testing.T) {
 	started := keys.Record{Tick: day, Next: now.Add(time.Hour)}
@@ -56,9 +63,10 @@ func TestJobs_One(t *testing.T) {
 		"CRITICAL: db has never succeeded, failing since 2026-02-01 01:20 (panic)":                            failed(started, keys.Panicked),
 		"OK: db last succeeded 5h ago, at 2026-01-31 21:20 by db-2:47, failing since 2026-02-01 01:20":        failed(ended(now.Add(-5*time.Hour)), keys.Failed),
 	} {
-		require.Equal(t, want, Line(Jobs([]job.Job{{Name: "db", Record: record}}, now, 0, free)))
+		require.Equal(t, want, statusLine(job.Job{Name: "db", Record: record}))
 	}
-	require.Equal(t, `CRITICAL: "a\nb\x7c" has never succeeded`, Line(Jobs([]job.Job{{Name: "a\nb|"}}, now, 0, free)))
+
+	require.Equal(t, `CRITICAL: "a\nb\x7c" has never succeeded`, statusLine(job.Job{Name: "a\nb|"}))
 }
 
 // By default, a job may take its recorded interval plus 2h, and never less than 26h.
@@ -76,6 +84,7 @@ func TestJobs_DefaultLimit(t *testing.T) {
 	} {
 		record := ended(day)
 		record.Next = day.Add(c.interval)
+
 		status, _ := Jobs([]job.Job{{Name: "db", Record: record}}, day.Add(c.age), c.within, free)
 		require.Equal(t, c.want, status, c)
 	}
@@ -86,22 +95,26 @@ func TestJobs_AlwaysPanics(t *testing.T) {
 	record := ended(day)
 	for month := range 3 {
 		tick := day.AddDate(0, month+1, 0)
-		record = record.Fail(keys.Attempt{Tick: tick, Ended: tick, Outcome: keys.Panicked}).Skip(tick.AddDate(0, 1, 0)).Record
+		attempt := keys.Attempt{Tick: tick, Ended: tick, Outcome: keys.Panicked}
+		record = record.Fail(attempt).Skip(tick.AddDate(0, 1, 0)).Record
 	}
+
 	status, _ := Jobs([]job.Job{{Name: "db", Record: record}}, record.Tick, 0, free)
 	require.Equal(t, Critical, status)
 }
 
 func TestJobs_Several(t *testing.T) {
 	good := job.Job{Name: "good", Record: ended(now)}
-	require.Equal(t, "OK: 2 jobs succeeded in the last 26h", Line(Jobs([]job.Job{good, good}, now, 0, free)))
+	require.Equal(t, "OK: 2 jobs succeeded in the last 26h", statusLine(good, good))
 
 	jobs := []job.Job{good, {Name: "failing", Record: failed(ended(now), keys.Failed)}}
-	require.Regexp(t, "^OK: failing .* failing since", Line(Jobs(jobs, now, 0, free)))
+	require.Regexp(t, "^OK: failing .* failing since", statusLine(jobs...))
+
 	jobs = append(jobs, job.Job{Name: "number", Record: tickOnly(time.Unix(0, 1))})
-	require.Regexp(t, "^UNKNOWN: number .*; failing ", Line(Jobs(jobs, now, 0, free)))
+	require.Regexp(t, "^UNKNOWN: number .*; failing ", statusLine(jobs...))
+
 	jobs = append(jobs, job.Job{Name: "late"})
-	require.Regexp(t, "^CRITICAL: late has never succeeded.*; number .*; failing ", Line(Jobs(jobs, now, 0, free)))
+	require.Regexp(t, "^CRITICAL: late has never succeeded.*; number .*; failing ", statusLine(jobs...))
 }
 
 // However many jobs are late, the line stays short and only a few holders are read.
@@ -113,8 +126,14 @@ func TestJobs_ManyLate(t *testing.T) {
 			record.Success.Value += long
 			jobs = append(jobs, job.Job{Name: fmt.Sprint("job", i, long), Record: record})
 		}
+
 		reads := 0
-		line := Line(Jobs(jobs, now, 0, func(string) string { reads++; return "db-3" + long }))
+		holderOf := func(string) string {
+			reads++
+			return "db-3" + long
+		}
+		line := Line(Jobs(jobs, now, 0, holderOf))
+
 		require.Regexp(t, `^CRITICAL: 1000 of 1001 jobs are late or failing: "?job0`, line)
 		require.LessOrEqual(t, len(line), 1000)
 		require.True(t, utf8.ValidString(line))
@@ -128,26 +147,37 @@ func TestJobs_ManyLate(t *testing.T) {
 func TestJobs_MissingPermission(t *testing.T) {
 	j := job.Job{Name: "db", Record: tickOnly(day), NumDeniedKeys: 2}
 	const says = "no permission to read db/.once/run, so age is measured from the tick; grant access to the prefix db/.once"
-	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), says)
+	require.Contains(t, statusLine(j), says)
 	require.Contains(t, Metrics([]job.Job{j}, now, 0), "\n# "+says+"\n")
+
 	j.NumDeniedKeys = 1
-	require.Contains(t, Line(Jobs([]job.Job{j}, now, 0, free)), "no permission to read db/.once/status")
+	require.Contains(t, statusLine(j), "no permission to read db/.once/status")
 }
 
 // The headline counts the jobs that are in the state that the status reports.
 func TestJobs_Headline(t *testing.T) {
-	failing, unknown, late := job.Job{Record: failed(ended(now), keys.Failed)}, job.Job{Record: tickOnly(time.Unix(0, 1))}, job.Job{}
+	failing := job.Job{Record: failed(ended(now), keys.Failed)}
+	unknown := job.Job{Record: tickOnly(time.Unix(0, 1))}
+	late := job.Job{}
 	for want, jobs := range map[string][]job.Job{
 		"OK: 4 of 4 jobs are failing but not late yet: ": {failing, failing, failing, failing},
 		"UNKNOWN: 1 of 4 jobs is in an unknown state: ":  {failing, failing, failing, unknown},
 		"CRITICAL: 2 of 4 jobs are late or failing: ":    {unknown, unknown, failing, late},
 	} {
-		require.Regexp(t, "^"+want+".*; and 1 more$", Line(Jobs(jobs, now, 0, free)))
+		require.Regexp(t, "^"+want+".*; and 1 more$", statusLine(jobs...))
 	}
 }
 
 // Names are escaped, and an unknown time is 0 so that it raises an alert.
 func TestMetrics(t *testing.T) {
+	jobs := []job.Job{
+		{Name: "db", Record: ended(day.Add(151 * time.Minute))},
+		{Name: "a\"b\n"},
+		{Name: "number", Record: tickOnly(time.Unix(0, 52))},
+		{Name: "started", Record: keys.Record{Tick: day}},
+		{Name: "wrong clock", Record: ended(now.AddDate(1, 0, 0))},
+	}
+
 	require.Equal(t, `# HELP locker_job_deadline_timestamp_seconds Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.
 # TYPE locker_job_deadline_timestamp_seconds gauge
 locker_job_deadline_timestamp_seconds{lock="db"} 1769920260
@@ -162,23 +192,31 @@ locker_job_finished_timestamp_seconds{lock="\"a\\\"b\\n\""} 0
 locker_job_finished_timestamp_seconds{lock="number"} 0
 locker_job_finished_timestamp_seconds{lock="started"} 0
 locker_job_finished_timestamp_seconds{lock="wrong clock"} 0
-`, Metrics([]job.Job{
-		{Name: "db", Record: ended(day.Add(151 * time.Minute))}, {Name: "a\"b\n"}, {Name: "number", Record: tickOnly(time.Unix(0, 52))},
-		{Name: "started", Record: keys.Record{Tick: day}}, {Name: "wrong clock", Record: ended(now.AddDate(1, 0, 0))},
-	}, now, 0))
+`, Metrics(jobs, now, 0))
 }
 
 // The documented alert, time() > deadline, fires exactly when the check is critical.
 func TestMetrics_AgreeWithStatus(t *testing.T) {
-	started, weekly := keys.Record{Tick: now, Next: now.Add(12 * time.Hour)}, ended(now)
+	started := keys.Record{Tick: now, Next: now.Add(12 * time.Hour)}
+	weekly := ended(now)
 	weekly.Next = day.AddDate(0, 0, 7)
-	for _, record := range []keys.Record{{}, ended(now), weekly, tickOnly(day), started, failed(started, keys.Failed), failed(ended(now), keys.Failed)} {
+
+	for _, record := range []keys.Record{
+		{},
+		ended(now),
+		weekly,
+		tickOnly(day),
+		started,
+		failed(started, keys.Failed),
+		failed(ended(now), keys.Failed),
+	} {
 		for _, within := range []time.Duration{0, 3 * time.Hour, 100 * time.Hour} {
 			jobs := []job.Job{{Name: "db", Record: record}}
 			var deadline int64
 			_, sample, _ := strings.Cut(Metrics(jobs, now, within), `locker_job_deadline_timestamp_seconds{lock="db"}`)
 			_, err := fmt.Sscan(sample, &deadline)
 			require.NoError(t, err)
+
 			for at := now; at.Before(now.AddDate(0, 0, 8)); at = at.Add(20 * time.Minute) {
 				status, text := Jobs(jobs, at, within, free)
 				require.Equal(t, status == Critical, at.Unix() > deadline, text)

@@ -14,8 +14,11 @@ import (
 // testFlags returns a flag set and a function that formats its values together with names.
 func testFlags() (*flag.FlagSet, func(names []string) string) {
 	flags := NewFlagSet()
-	json, within := flags.Bool("json", false, ""), flags.String("within", "none", "")
-	return flags, func(names []string) string { return fmt.Sprintf("%v %s %v", *json, *within, names) }
+	json := flags.Bool("json", false, "")
+	within := flags.String("within", "none", "")
+	return flags, func(names []string) string {
+		return fmt.Sprintf("%v %s %v", *json, *within, names)
+	}
 }
 
 func TestParse(t *testing.T) {
@@ -35,7 +38,8 @@ func TestParse(t *testing.T) {
 		"a —within=secret":       "—within starts with a typographic dash; write -within, or put -- before it if it is a name",
 	} {
 		flags, format := testFlags()
-		if names, err := Parse(flags, strings.Fields(args)); err != nil {
+		names, err := Parse(flags, strings.Fields(args))
+		if err != nil {
 			require.EqualError(t, err, want, args)
 		} else {
 			require.Equal(t, want, format(names), args)
@@ -48,16 +52,20 @@ func TestParse_MatchesPackageFlag(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 1))
 	special := []string{"--", "-json", "--json=false", "-json=x", "-within", "--within=1"}
 	words := append([]string{"a", "json", "", "-", "-b", "-h", "---json", "-=", "="}, special...)
+	isSpecial := func(arg string) bool { return slices.Contains(special, arg) }
+
 	for range 5000 {
 		args := make([]string, random.IntN(6))
 		for i := range args {
 			args[i] = words[random.IntN(len(words))]
 		}
+
 		standard, formatStandard := testFlags()
 		wantErr := standard.Parse(args)
-		if wantErr == nil && slices.ContainsFunc(standard.Args(), func(arg string) bool { return slices.Contains(special, arg) }) {
+		if wantErr == nil && slices.ContainsFunc(standard.Args(), isSpecial) {
 			continue
 		}
+
 		flags, format := testFlags()
 		names, err := Parse(flags, args)
 		require.Equal(t, wantErr, err, "%q", args)

@@ -13,9 +13,13 @@ import (
 
 // If etcd rejects a user, the error explains what is missing.
 func TestReport_Rejected(t *testing.T) {
-	for advice, rejection := range map[string]error{"ETCDCTL_USER": rpctypes.ErrUserEmpty, "operations.md#authentication-and-rbac": rpctypes.ErrPermissionDenied} {
+	for advice, rejection := range map[string]error{
+		"ETCDCTL_USER":                          rpctypes.ErrUserEmpty,
+		"operations.md#authentication-and-rbac": rpctypes.ErrPermissionDenied,
+	} {
 		var printed strings.Builder
-		require.Equal(t, NoPermission, Report(fmt.Errorf("lock a: %w", rejection), &printed))
+		status := Report(fmt.Errorf("lock a: %w", rejection), &printed)
+		require.Equal(t, NoPermission, status)
 		require.Contains(t, printed.String(), advice)
 	}
 }

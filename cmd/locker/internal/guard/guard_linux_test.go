@@ -20,10 +20,12 @@ func TestMain(m *testing.M) {
 			}
 		}()
 	}
+
 	for range 1000 {
 		runtime.Gosched()
 		moved = moved || unix.Gettid() != unix.Getpid()
 	}
+
 	os.Exit(m.Run())
 }
 

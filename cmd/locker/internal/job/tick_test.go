@@ -10,19 +10,38 @@ import (
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-var zones = []string{"UTC", "Europe/Helsinki", "Europe/London", "America/New_York", "Asia/Kolkata", "Africa/Cairo", "Australia/Lord_Howe", "Pacific/Kiritimati", "America/Havana"}
+var zones = []string{
+	"UTC",
+	"Europe/Helsinki",
+	"Europe/London",
+	"America/New_York",
+	"Asia/Kolkata",
+	"Africa/Cairo",
+	"Australia/Lord_Howe",
+	"Pacific/Kiritimati",
+	"America/Havana",
+}
 
 // overYear calls f with every time in a year at which cron would start a job with the given
 // interval. It does so for several time zones and several offsets from midnight.
 func overYear(t *testing.T, every time.Duration, f func(zone string, began time.Time)) {
 	t.Helper()
+	const (
+		minutesPerDay = 24 * 60
+		offsetStep    = 150 // minutes
+	)
+	interval := int(every / time.Minute)
+	runsPerYear := int(365 * 24 * time.Hour / every)
+
 	for _, name := range zones {
 		zone, err := time.LoadLocation(name)
 		require.NoError(t, err)
-		for minute := 0; minute < int(every/time.Minute); minute += 150 {
-			for n := range int(365 * 24 * time.Hour / every) {
-				began := time.Date(2026, 1, 5, 0, minute+n*int(every/time.Minute), 0, 0, zone)
-				if clock := (minute + n*int(every/time.Minute)) % (24 * 60); began.Hour()*60+began.Minute() != clock {
+
+		for offset := 0; offset < interval; offset += offsetStep {
+			for n := range runsPerYear {
+				minute := offset + n*interval
+				began := time.Date(2026, 1, 5, 0, minute, 0, 0, zone)
+				if began.Hour()*60+began.Minute() != minute%minutesPerDay {
 					continue // daylight saving time skips this time, and cron may too
 				}
 				f(name, began)
@@ -41,6 +60,7 @@ func TestTickOf(t *testing.T) {
 				if tick.Sub(last[zone]) < 0 { // overYear has moved on to the next offset
 					last[zone] = time.Time{}
 				}
+
 				require.True(t, tick.After(last[zone]), "%s, every %v from %v: no run at %v", zone, every, from, began)
 				require.Less(t, tick.Sub(began), keys.MaxAhead)
 				last[zone] = tick
@@ -56,7 +76,8 @@ func TestTickOf_Night(t *testing.T) {
 		y, m, d := began.Date()
 		ticks := map[time.Time]bool{}
 		for _, minute := range []int{22 * 60, 24*60 - 1, 24 * 60, 25*60 + 30, 29 * 60} {
-			ticks[TickOf(time.Date(y, m, d, 0, minute, 0, 0, began.Location()), 24*time.Hour, 12*time.Hour)] = true
+			at := time.Date(y, m, d, 0, minute, 0, 0, began.Location())
+			ticks[TickOf(at, 24*time.Hour, 12*time.Hour)] = true
 		}
 		require.Len(t, ticks, 1, "%s: %v", zone, began)
 	})
@@ -67,7 +88,8 @@ func TestTickOf_Night(t *testing.T) {
 func TestTickOf_SameDay(t *testing.T) {
 	overYear(t, 24*time.Hour, func(zone string, began time.Time) {
 		y, m, d := began.Date()
-		require.Equal(t, TickOf(began, 24*time.Hour, 0), TickOf(time.Date(y, m, d, 23, 59, 0, 0, began.Location()), 24*time.Hour, 0), "%s: %v", zone, began)
+		lastMinute := time.Date(y, m, d, 23, 59, 0, 0, began.Location())
+		require.Equal(t, TickOf(began, 24*time.Hour, 0), TickOf(lastMinute, 24*time.Hour, 0), "%s: %v", zone, began)
 	})
 }
 
@@ -76,6 +98,7 @@ func TestTickOf_Short(t *testing.T) {
 	for _, name := range zones {
 		zone, err := time.LoadLocation(name)
 		require.NoError(t, err)
+
 		last := time.Time{}
 		for now := time.Date(2026, 1, 1, 0, 0, 0, 0, zone); now.Year() == 2026; now = now.Add(20 * time.Minute) {
 			tick := TickOf(now, 20*time.Minute, 5*time.Minute)
@@ -96,12 +119,15 @@ func TestTickOf_Released(t *testing.T) {
 			clear(last)
 		}
 		before = began
+
 		ticks := []time.Time{began.Truncate(24 * time.Hour), TickOf(began, 24*time.Hour, 0)}
 		random.Shuffle(2, func(i, j int) { ticks[i], ticks[j] = ticks[j], ticks[i] })
+
 		ran := false
 		for _, tick := range ticks {
 			if tick.After(last[zone]) {
-				last[zone], ran = tick, true
+				last[zone] = tick
+				ran = true
 			}
 		}
 		require.True(t, ran, "%s: no run at %v", zone, began)
@@ -130,6 +156,7 @@ func TestParseTick_Number(t *testing.T) {
 	}
 }
 
+// testNumbers checks numeric ticks in the current local time zone.
 func testNumbers(t *testing.T) {
 	t.Helper()
 	last := time.Time{}
@@ -141,10 +168,12 @@ func testNumbers(t *testing.T) {
 		require.Equal(t, text, ShowTick(tick))
 		last = tick
 	}
+
 	for _, text := range []string{"10000000000000000", "99999999999999999999999", "-1", "1.5", "", "1e3"} {
 		_, err := ParseTick(text)
 		require.Error(t, err, text)
 	}
+
 	require.False(t, IsNumber(time.Time{}))
 	require.False(t, IsNumber(time.Now()))
 }

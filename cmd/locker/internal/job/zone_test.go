@@ -26,11 +26,16 @@ func TestZoneOf(t *testing.T) {
 		require.NoError(t, err)
 		want, err := time.LoadLocation(name)
 		require.NoError(t, err)
+
 		for now := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC); now.Year() == 2026; now = now.Add(time.Hour) {
 			require.Equal(t, now.In(want).Format(time.DateTime), now.In(zone).Format(time.DateTime), posix)
 		}
 	}
-	for _, wrong := range []string{"Asia/Tokio", "Tokyo", "JST", "+9", "9", "CET-1CEST,M3", "CET-1CEST,M3.5.0,M10.5.0/3,x", " Asia/Tokyo", "../passwd", "/no/such/file", "/etc/passwd"} {
+
+	for _, wrong := range []string{
+		"Asia/Tokio", "Tokyo", "JST", "+9", "9", "CET-1CEST,M3", "CET-1CEST,M3.5.0,M10.5.0/3,x",
+		" Asia/Tokyo", "../passwd", "/no/such/file", "/etc/passwd",
+	} {
 		_, err := zoneOf(wrong)
 		require.Error(t, err, wrong)
 	}

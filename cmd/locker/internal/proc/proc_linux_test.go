@@ -20,16 +20,20 @@ func TestProcessName(t *testing.T) {
 		fmt.Printf("named %s\n", Name(os.Getpid()))
 		return
 	}
+
 	host, err := os.Hostname()
 	require.NoError(t, err)
 	if link, _ := os.Readlink("/proc/self/ns/pid"); link != hostPIDNamespace {
 		t.Skip("this is a container")
 	}
 	require.Equal(t, fmt.Sprintf("%s:%d", host, os.Getpid()), Name(os.Getpid()))
+
 	for flags, want := range map[string]string{"": host + `/\d+:1`, "--uts --net": host + ":1"} {
-		args := append(strings.Fields("--user --map-root-user --pid --fork --mount-proc "+flags), os.Args[0], "-test.run=^TestProcessName$")
+		args := strings.Fields("--user --map-root-user --pid --fork --mount-proc " + flags)
+		args = append(args, os.Args[0], "-test.run=^TestProcessName$")
 		cmd := exec.Command("unshare", args...)
 		cmd.Env = append(os.Environ(), asNamed+"=1")
+
 		out, err := cmd.CombinedOutput()
 		if err != nil && !strings.Contains(string(out), "named ") {
 			t.Skipf("this system allows no containers: %v: %s", err, out)

@@ -13,7 +13,9 @@ import (
 // A shell expands a quoted name to exactly that name and runs nothing, and the quoted form contains
 // no control characters.
 func TestWord(t *testing.T) {
-	texts := append(shelltest.RandomTexts(5000), "$(id)", "import/$(id>&2)", "~", "#1", "=ls", "it's", "\x1b]0;title\x07")
+	texts := shelltest.RandomTexts(5000)
+	texts = append(texts, "$(id)", "import/$(id>&2)", "~", "#1", "=ls", "it's", "\x1b]0;title\x07")
+
 	var words []string
 	for _, text := range texts {
 		shown := Word(text)
@@ -21,7 +23,14 @@ func TestWord(t *testing.T) {
 		words = append(words, shown)
 	}
 	require.Equal(t, texts, shelltest.Expand(t, "bash", words))
-	for name, want := range map[string]string{"db/nightly.1": "db/nightly.1", "encode/.slots/#1": "encode/.slots/#1", "two words": `"two words"`, "$(id)": "'$(id)'", "": `""`} {
+
+	for name, want := range map[string]string{
+		"db/nightly.1":     "db/nightly.1",
+		"encode/.slots/#1": "encode/.slots/#1",
+		"two words":        `"two words"`,
+		"$(id)":            "'$(id)'",
+		"":                 `""`,
+	} {
 		require.Equal(t, want, Word(name))
 	}
 }

@@ -16,9 +16,11 @@ func openPTY(t *testing.T) (master, slave *os.File) {
 	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
 	require.NoError(t, err)
 	t.Cleanup(func() { master.Close() })
+
 	require.NoError(t, unix.IoctlSetPointerInt(int(master.Fd()), unix.TIOCSPTLCK, 0))
 	n, err := unix.IoctlGetUint32(int(master.Fd()), unix.TIOCGPTN)
 	require.NoError(t, err)
+
 	slave, err = os.OpenFile(fmt.Sprint("/dev/pts/", n), os.O_RDWR|unix.O_NOCTTY, 0)
 	require.NoError(t, err)
 	t.Cleanup(func() { slave.Close() })
@@ -29,16 +31,19 @@ func openPTY(t *testing.T) (master, slave *os.File) {
 func TestForegroundOf(t *testing.T) {
 	master, slave := openPTY(t)
 	cmd := exec.Command("sleep", "60")
-	cmd.Stdin, cmd.SysProcAttr = slave, &syscall.SysProcAttr{Setsid: true, Setctty: true}
+	cmd.Stdin = slave
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
 	require.NoError(t, cmd.Start())
 	defer cmd.Wait()
 	defer cmd.Process.Kill()
+
 	require.Equal(t, cmd.Process.Pid, ForegroundOf(int(master.Fd())))
 }
 
 func TestIs(t *testing.T) {
 	_, slave := openPTY(t)
 	require.True(t, Is(slave))
+
 	null, err := os.Open(os.DevNull)
 	require.NoError(t, err)
 	defer null.Close()
