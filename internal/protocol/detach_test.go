@@ -23,13 +23,6 @@ func (c *client) mustDetach(name string) (token int64) {
 	return token
 }
 
-// inBackground runs f in a goroutine and returns a channel for its result.
-func inBackground(f func() error) <-chan error {
-	result := make(chan error, 1)
-	go func() { result <- f() }()
-	return result
-}
-
 // startDetach detaches a lock for an hour in the background, and returns a channel for the error.
 func (c *client) startDetach(ctx context.Context, h *holds.Hold) <-chan error {
 	return inBackground(func() error {
