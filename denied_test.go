@@ -17,28 +17,6 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// roundTrip is how long the transactions of a distant client take.
-const roundTrip = 10 * time.Millisecond
-
-func newDistantClient(t *testing.T, server *lockertest.Server) locker.Client {
-	return newHookedClient(t, server, func(_ context.Context, _ *pb.TxnRequest, send func() error) error {
-		time.Sleep(roundTrip / 2)
-		defer time.Sleep(roundTrip / 2)
-		return send()
-	})
-}
-
-func requireDenied(t *testing.T, err error) (holder string) {
-	t.Helper()
-	var denied locker.LockDenied
-	require.ErrorAs(t, err, &denied)
-	require.NotErrorIs(t, err, locker.ErrNoAnswer)
-	return denied.Holder()
-}
-
-// conflicts lists pairs of acquirers that exclude each other: a holder, and a waiter.
-var conflicts = [][2]string{{"lock", "lock"}, {"slot", "slot"}, {"reader", "writer"}, {"writer", "writer"}, {"writer", "reader"}}
-
 // A holder releases the lock after a second. A wait that times out in any of the round trips after
 // that has spent its time on the holder, so it must not blame etcd.
 func TestLockDenied_AfterARelease(t *testing.T) {

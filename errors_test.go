@@ -20,9 +20,6 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
-// slack is how much longer than the client's timeout a call may take.
-const slack = 500 * time.Millisecond
-
 // calls lists the methods that take a lock name, each reduced to its error. Use them only where
 // acquiring the lock must fail, because their callbacks panic.
 var calls = map[string]func(c locker.Client, name, value string) error{
@@ -56,18 +53,6 @@ var calls = map[string]func(c locker.Client, name, value string) error{
 	"Get":     func(c locker.Client, name, _ string) error { _, err := c.Get(name); return err },
 	"Inspect": func(c locker.Client, name, _ string) error { return reportErr(c.Inspect(name)) },
 	"Watch":   func(c locker.Client, name, _ string) error { return c.Watch(name, make(chan string), nil) },
-}
-
-func notLocked(context.Context, int64) error { panic("fn runs without the lock") }
-
-// reportErr returns the error of a failed Report. If the Report shows the lock as acquired or free,
-// it returns an "unexpected report" error instead.
-func reportErr(r locker.Report) error {
-	if r.Msg != locker.Fail || r.Held() || r.Token != 0 {
-		return fmt.Errorf("unexpected report: %+v", r)
-	}
-	<-r.Done
-	return r.Err
 }
 
 // An error message names the package and the lock exactly once.

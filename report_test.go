@@ -368,16 +368,6 @@ func isClosed(c <-chan struct{}) bool {
 	return syncutil.Closed(c)
 }
 
-// acquirers are the blocking ways to acquire something named "a".
-var acquirers = map[string]func(context.Context, locker.Client) locker.Report{
-	"lock": func(ctx context.Context, c locker.Client) locker.Report { return c.LockWait(ctx, "a", "v", nil) },
-	"slot": func(ctx context.Context, c locker.Client) locker.Report {
-		return c.Semaphore("a", 1).LockWait(ctx, "v")
-	},
-	"reader": func(ctx context.Context, c locker.Client) locker.Report { return c.ReadLock("a").LockWait(ctx, "v") },
-	"writer": func(ctx context.Context, c locker.Client) locker.Report { return c.WriteLock("a").LockWait(ctx, "v") },
-}
-
 func TestContended(t *testing.T) {
 	for _, pair := range conflicts {
 		hold, wait := acquirers[pair[0]], acquirers[pair[1]]

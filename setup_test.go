@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net"
@@ -127,6 +128,14 @@ func mustLock(t *testing.T, c locker.Client, name, value string) locker.Report {
 	return r
 }
 
+// must fails the test unless r has acquired its lock, and returns r.
+func must(t *testing.T, r locker.Report) locker.Report {
+	t.Helper()
+	require.NoError(t, r.Err)
+	require.True(t, r.Held())
+	return r
+}
+
 // start calls f in a new goroutine, waits until it blocks or returns, and returns a channel for its
 // result.
 func start[T any](f func() T) <-chan T {
@@ -135,6 +144,47 @@ func start[T any](f func() T) <-chan T {
 	synctest.Wait()
 	return result
 }
+
+// errOwn is an error of the caller's own, such as a callback's result or a cancellation cause.
+var errOwn = errors.New("fn's own")
+
+// slack is how much longer than the client's timeout a call may take.
+const slack = 500 * time.Millisecond
+
+func noWork(context.Context, int64) error { return nil }
+
+func notLocked(context.Context, int64) error { panic("fn runs without the lock") }
+
+// reportErr returns the error of a failed Report. If the Report shows the lock as acquired or free,
+// it returns an "unexpected report" error instead.
+func reportErr(r locker.Report) error {
+	if r.Msg != locker.Fail || r.Held() || r.Token != 0 {
+		return fmt.Errorf("unexpected report: %+v", r)
+	}
+	<-r.Done
+	return r.Err
+}
+
+func requireDenied(t *testing.T, err error) (holder string) {
+	t.Helper()
+	var denied locker.LockDenied
+	require.ErrorAs(t, err, &denied)
+	require.NotErrorIs(t, err, locker.ErrNoAnswer)
+	return denied.Holder()
+}
+
+// acquirers are the blocking ways to acquire something named "a".
+var acquirers = map[string]func(context.Context, locker.Client) locker.Report{
+	"lock": func(ctx context.Context, c locker.Client) locker.Report { return c.LockWait(ctx, "a", "v", nil) },
+	"slot": func(ctx context.Context, c locker.Client) locker.Report {
+		return c.Semaphore("a", 1).LockWait(ctx, "v")
+	},
+	"reader": func(ctx context.Context, c locker.Client) locker.Report { return c.ReadLock("a").LockWait(ctx, "v") },
+	"writer": func(ctx context.Context, c locker.Client) locker.Report { return c.WriteLock("a").LockWait(ctx, "v") },
+}
+
+// conflicts lists pairs of acquirers that exclude each other: a holder, and a waiter.
+var conflicts = [][2]string{{"lock", "lock"}, {"slot", "slot"}, {"reader", "writer"}, {"writer", "writer"}, {"writer", "reader"}}
 
 // A proxy sits between clients and an in-memory etcd cluster, and can reject all their requests.
 type proxy struct {
@@ -291,6 +341,17 @@ func newHookedClient(t *testing.T, server *lockertest.Server, hook txnHook) lock
 	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
+}
+
+// roundTrip is how long the transactions of a distant client take.
+const roundTrip = 10 * time.Millisecond
+
+func newDistantClient(t *testing.T, server *lockertest.Server) locker.Client {
+	return newHookedClient(t, server, func(_ context.Context, _ *pb.TxnRequest, send func() error) error {
+		time.Sleep(roundTrip / 2)
+		defer time.Sleep(roundTrip / 2)
+		return send()
+	})
 }
 
 // txnContains reports whether any branch of txn, however deeply nested, has a matching operation.

@@ -47,8 +47,6 @@ var quitters = []struct {
 	{"ReadLock", "writer", func(ctx context.Context, c locker.Client) error { return c.ReadLock("a").Do(ctx, "quitter", noWork) }},
 }
 
-func noWork(context.Context, int64) error { return nil }
-
 // A wait that has timed out leaves no key, so the program can exit without closing the client. That
 // holds wherever the deadline falls: while the client joins the queue, or around a handoff to it.
 func TestTimeout_LeavesNoKey(t *testing.T) {
