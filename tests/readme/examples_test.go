@@ -92,7 +92,7 @@ func TestNoFatalWhileHolding(t *testing.T) {
 // The samples that samples_test.go puts through failures are the ones that users see.
 func TestCopies(t *testing.T) {
 	marked := regexp.MustCompile(`(?ms)^\t*// Copied from (.*?):\n(.*?)^\t*// End of copy\.$`)
-	copies := marked.FindAllStringSubmatch(read(t, "samples_test.go")["samples_test.go"], -1)
+	copies := marked.FindAllStringSubmatch(read(t, "tests/readme/samples_test.go")["tests/readme/samples_test.go"], -1)
 	require.NotEmpty(t, copies)
 	for _, match := range copies {
 		for name, text := range read(t, strings.Split(match[1], " and ")...) {

@@ -1,4 +1,4 @@
-package locker_test
+package readme
 
 import (
 	"context"
@@ -20,7 +20,7 @@ import (
 )
 
 // These tests run the documentation's samples when the work fails, when the lock is lost, and for a
-// second time. tests/readme checks that each copy matches its original.
+// second time. TestCopies checks that each copy matches its original.
 
 var errDatabase = errors.New("database is down")
 
