@@ -25,11 +25,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/memnet"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
@@ -189,10 +189,10 @@ var conflicts = [][2]string{{"lock", "lock"}, {"slot", "slot"}, {"reader", "writ
 // A proxy sits between clients and an in-memory etcd cluster, and can reject all their requests.
 type proxy struct {
 	*memetcd.Cluster
-	listener *bufconn.Listener
-	log      strings.Builder // the clients' warnings; read it with logged
-	handler  slog.Handler    // writes to log
-	ttl      int64           // for new clients, in seconds
+	network *memnet.Network
+	log     strings.Builder // the clients' warnings; read it with logged
+	handler slog.Handler    // writes to log
+	ttl     int64           // for new clients, in seconds
 
 	mu         sync.Mutex // guards rejectWith and streams
 	user       string     // for new clients; also the password
@@ -204,10 +204,10 @@ type proxy struct {
 func behindProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		p := &proxy{Cluster: memetcd.New(memetcd.Config{}), listener: bufconn.Listen(1 << 20), ttl: 15}
+		p := &proxy{Cluster: memetcd.New(memetcd.Config{}), network: memnet.New(), ttl: 15}
 		p.handler = slog.NewTextHandler(&p.log, &slog.HandlerOptions{Level: slog.LevelWarn})
 		t.Cleanup(p.Close)
-		t.Cleanup(p.Leader().Serve(p.listener))
+		t.Cleanup(p.Leader().Serve(p.network.Listen(memnet.AnyAddress)))
 		test(t, p)
 	})
 }
@@ -227,7 +227,7 @@ func (p *proxy) etcdWith(t *testing.T, opts ...grpc.DialOption) *clientv3.Client
 	config := locker.Config([]string{"passthrough:///proxy"}, time.Second)
 	config.Username, config.Password = p.user, p.user
 	config.DialOptions = append(append(config.DialOptions, opts...),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return p.listener.DialContext(ctx) }),
+		p.network.DialOption(),
 		grpc.WithChainUnaryInterceptor(p.call), grpc.WithChainStreamInterceptor(p.open))
 	etcd, err := clientv3.New(config)
 	require.NoError(t, err)
