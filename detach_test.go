@@ -93,7 +93,7 @@ func TestDetach_KeepsTheQueue(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
 				c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
 				wait := func(c locker.Client, value string) <-chan locker.Report {
-					return start(func() locker.Report { return c.LockWait(ctx, "a", value, nil) })
+					return startLock(ctx, c, "a", value)
 				}
 				if contended {
 					earlier := mustLock(t, other, "a", "earlier")
@@ -394,7 +394,7 @@ func TestDetach_NoSpace(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
 		c, other, ctx := p.newClient(t), p.newClient(t), t.Context()
 		token, r := mustDetach(t, c, "a", time.Hour), mustLock(t, c, "b", "v")
-		start(func() locker.Report { return other.LockWait(ctx, "a", "waiter", nil) })
+		startLock(ctx, other, "a", "waiter")
 		_, err := p.Leader().Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: p.Leader().ID})
 		require.NoError(t, err)
 

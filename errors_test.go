@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
@@ -37,7 +36,7 @@ var calls = map[string]func(c locker.Client, name, value string) error{
 		return err
 	},
 	"DoAll": func(c locker.Client, name, value string) error {
-		return c.DoAll(context.Background(), []string{name}, value, func(context.Context, []int64) error { panic("fn runs without the lock") })
+		return c.DoAll(context.Background(), []string{name}, value, notAllLocked)
 	},
 	"Lead": func(c locker.Client, name, value string) error {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
@@ -150,7 +149,6 @@ func TestClose_AtADeadline(t *testing.T) {
 // deadline or by WaitAtMost. Canceling the context does not produce ErrNoAnswer.
 func TestNoAnswer_Deadline(t *testing.T) {
 	const limit = 2 * time.Second
-	never := func(context.Context) error { panic("the state of the lock is unknown") }
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		server.Freeze()
@@ -173,7 +171,7 @@ func TestNoAnswer_Deadline(t *testing.T) {
 			require.NotErrorIs(t, err, locker.ErrNoAnswer, what)
 		}
 		for what, call := range waits {
-			check(what, func(ctx context.Context, c locker.Client) error { return call(ctx, c, never) })
+			check(what, func(ctx context.Context, c locker.Client) error { return call(ctx, c, mustNotRun) })
 		}
 		check("TryDo", func(ctx context.Context, c locker.Client) error {
 			_, err := c.TryDo(ctx, "b", "v", notLocked)
@@ -192,14 +190,13 @@ func TestDeadline_OfOneCall(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
 				config := server.Config()
-				config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(
-					func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-						if strings.Contains(fmt.Sprint(req), `"b`) { // the lock b, and keys like b/.once
-							<-ctx.Done()
-							return ctx.Err()
-						}
-						return invoke(ctx, method, req, reply, conn, opts...)
-					}))
+				config.DialOptions = append(config.DialOptions, intercept(func(ctx context.Context, req any, send func() error) error {
+					if strings.Contains(fmt.Sprint(req), `"b`) { // the lock b, and keys like b/.once
+						<-ctx.Done()
+						return ctx.Err()
+					}
+					return send()
+				}))
 				c, err := locker.NewFromConfig(t.Context(), config, 15)
 				require.NoError(t, err)
 				var others sync.WaitGroup
@@ -211,7 +208,7 @@ func TestDeadline_OfOneCall(t *testing.T) {
 						time.Sleep(10 * time.Millisecond)
 					}
 				})
-				err = call(t.Context(), c.WaitAtMost(time.Second), func(context.Context) error { panic("the state of the lock is unknown") })
+				err = call(t.Context(), c.WaitAtMost(time.Second), mustNotRun)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				require.ErrorContains(t, err, "before etcd responded")
 			})
@@ -233,7 +230,7 @@ func TestNoAnswer_Reason(t *testing.T) {
 	var calls sync.WaitGroup
 	for what, call := range waits {
 		calls.Go(func() {
-			err := call(t.Context(), c.WaitAtMost(2*time.Second), func(context.Context) error { panic("the state of the lock is unknown") })
+			err := call(t.Context(), c.WaitAtMost(2*time.Second), mustNotRun)
 			assert.ErrorIs(t, err, locker.ErrNoAnswer, what)
 			assert.ErrorContains(t, err, "refused", what)
 		})
@@ -326,9 +323,9 @@ func TestErrClosed_ContextCanceled(t *testing.T) {
 // that has spent its time on the holder, so it must not blame etcd.
 func TestLockDenied_AfterARelease(t *testing.T) {
 	for _, pair := range conflicts {
-		hold, wait := acquirers[pair[0]], acquirers[pair[1]]
+		hold, wait := acquirers[pair.holder], acquirers[pair.waiter]
 		for _, history := range []string{"another client releases to this one", "this client releases to another"} {
-			t.Run(fmt.Sprintf("%s behind %s, %s", pair[1], pair[0], history), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s behind %s, %s", pair.waiter, pair.holder, history), func(t *testing.T) {
 				t.Parallel()
 				for late := roundTrip / 4; late < 6*roundTrip; late += roundTrip / 2 {
 					synctest.Test(t, func(t *testing.T) {
@@ -339,7 +336,7 @@ func TestLockDenied_AfterARelease(t *testing.T) {
 							held = must(t, hold(t.Context(), other))
 						} else {
 							held = must(t, hold(t.Context(), c))
-							go acquirers[strings.Replace(pair[1], "reader", "writer", 1)](t.Context(), other)
+							go acquirers[exclusive(pair.waiter)](t.Context(), other)
 							time.Sleep(time.Second)
 						}
 						time.AfterFunc(time.Second, func() { held.Unlock() })
@@ -363,7 +360,7 @@ func TestLockDenied_DoAll(t *testing.T) {
 				server := lockertest.NewServer(t)
 				c, r := newDistantClient(t, server), mustLock(t, server.NewClient(), held, "v")
 				time.AfterFunc(6*roundTrip, func() { r.Unlock() })
-				if err := c.WaitAtMost(limit).DoAll(t.Context(), []string{"a", "b"}, "v", func(context.Context, []int64) error { return nil }); err != nil {
+				if err := c.WaitAtMost(limit).DoAll(t.Context(), []string{"a", "b"}, "v", noWorkAll); err != nil {
 					requireDenied(t, err)
 					require.ErrorIs(t, err, context.DeadlineExceeded)
 					require.ErrorContains(t, err, fmt.Sprintf("lock %q", held))
@@ -437,16 +434,16 @@ func TestLockDenied_NotForAnEarlierHolder(t *testing.T) {
 func TestLockDenied_Canceled(t *testing.T) {
 	for _, pair := range conflicts {
 		for _, ahead := range []int{0, 1} {
-			t.Run(fmt.Sprintf("%s behind %s and %d waiters", pair[1], pair[0], ahead), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s behind %s and %d waiters", pair.waiter, pair.holder, ahead), func(t *testing.T) {
 				simulate(t, func(t *testing.T, server *lockertest.Server) {
-					must(t, acquirers[pair[0]](t.Context(), server.NewClient()))
+					must(t, acquirers[pair.holder](t.Context(), server.NewClient()))
 					for range ahead {
-						go acquirers[pair[1]](t.Context(), server.NewClient())
+						go acquirers[pair.waiter](t.Context(), server.NewClient())
 						time.Sleep(time.Second)
 					}
 					ctx, cancel := context.WithCancel(t.Context())
 					c := server.NewClient()
-					ended := start(func() error { return acquirers[pair[1]](ctx, c).Err })
+					ended := start(func() error { return acquirers[pair.waiter](ctx, c).Err })
 					time.Sleep(time.Second)
 					server.Freeze()
 					defer server.Thaw()
@@ -454,7 +451,7 @@ func TestLockDenied_Canceled(t *testing.T) {
 					cancel()
 					holder := requireDenied(t, <-ended)
 					require.Zero(t, time.Since(began))
-					if pair[0] != "slot" {
+					if pair.holder != "slot" {
 						require.Equal(t, "v", holder)
 					}
 				})

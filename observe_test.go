@@ -21,7 +21,7 @@ func TestStats(t *testing.T) {
 		c, other := server.NewClient(), server.NewClient()
 		held := mustLock(t, c, "name", "v")
 		c.Lock("name", "v", nil)
-		waiting := start(func() locker.Report { return c.LockWait(t.Context(), "name", "v", nil) })
+		waiting := startLock(t.Context(), c, "name", "v")
 		s := c.Stats()
 		require.Equal(t, []int{1, 1, 0, 1}, []int{s.Held, s.Waiting, s.Queued, s.Sessions})
 		require.Equal(t, []int64{1, 1, 0}, []int64{s.Acquired, s.Refused, s.Released})
@@ -30,7 +30,7 @@ func TestStats(t *testing.T) {
 		s = c.Stats()
 		require.Less(t, time.Since(s.LastRenewal), lockertest.TTL/2)
 		require.Positive(t, s.Watches)
-		queued := start(func() locker.Report { return other.LockWait(t.Context(), "name", "v", nil) })
+		queued := startLock(t.Context(), other, "name", "v")
 		require.Equal(t, 1, other.Stats().Queued)
 		require.NoError(t, held.Unlock())
 		require.NoError(t, (<-queued).Unlock()) // clients take turns
@@ -63,7 +63,7 @@ func TestHealth_Outage(t *testing.T) {
 		var log bytes.Buffer
 		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 		held := mustLock(t, c, "name", "v")
-		waiting := start(func() locker.Report { return c.LockWait(t.Context(), "name", "v", nil) })
+		waiting := startLock(t.Context(), c, "name", "v")
 		time.Sleep(time.Minute + time.Second) // between two keepalives
 		s := c.Stats()
 		require.NoError(t, s.Err)
@@ -97,17 +97,12 @@ func TestHealth_Outage(t *testing.T) {
 // A client that cannot get a lease logs the reason once, and logs again when it recovers.
 func TestHealth_NoSpace(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		alarm := func(action pb.AlarmRequest_AlarmAction) {
-			maintenance := pb.NewMaintenanceClient(server.Etcd().ActiveConnection())
-			_, err := maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: action, Alarm: pb.AlarmType_NOSPACE})
-			require.NoError(t, err)
-		}
-		alarm(pb.AlarmRequest_ACTIVATE)
+		setNoSpaceAlarm(t, server, pb.AlarmRequest_ACTIVATE)
 		var log bytes.Buffer
 		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 		require.ErrorContains(t, c.Stats().Err, "database space exceeded")
 		time.Sleep(time.Minute)
-		alarm(pb.AlarmRequest_DEACTIVATE)
+		setNoSpaceAlarm(t, server, pb.AlarmRequest_DEACTIVATE)
 		time.Sleep(2 * time.Second)
 		require.NoError(t, c.Stats().Err)
 		synctest.Wait() // until the log is written
@@ -158,7 +153,7 @@ func TestWithObserver(t *testing.T) {
 		err := c.LockWait(ctx, "name", "v", nil).Err
 		require.Equal(t, locker.Event{Kind: locker.Refused, Name: "name", Elapsed: time.Second, Err: err}, next())
 
-		waiting := start(func() locker.Report { return c.LockWait(t.Context(), "name", "v", nil) })
+		waiting := startLock(t.Context(), c, "name", "v")
 		time.Sleep(time.Minute)
 		require.NoError(t, first.Unlock())
 		held := <-waiting

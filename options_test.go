@@ -17,7 +17,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
@@ -31,7 +30,7 @@ func TestWithPrefix(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		a, b, outside := server.NewClient(locker.WithPrefix("locks/")), server.NewClient(locker.WithPrefix("locks/")), server.NewClient()
 		held := mustLock(t, a, "name", "a")
-		waiting := start(func() locker.Report { return b.LockWait(t.Context(), "name", "b", nil) })
+		waiting := startLock(t.Context(), b, "name", "b")
 		all, err := outside.Holders(t.Context(), "")
 		require.NoError(t, err)
 		require.Len(t, all, 1)
@@ -197,10 +196,17 @@ func addServiceUser(t *testing.T, server *lockertest.Server, password string) *c
 	require.NoError(t, err)
 	config := server.Config()
 	config.Username, config.Password = "root", password
-	root, err := clientv3.New(config)
-	require.NoError(t, err)
-	t.Cleanup(func() { root.Close() })
-	return root
+	return newEtcd(t, config)
+}
+
+// fixedPassword returns a UsePassword callback for a password that never changes.
+func fixedPassword(password string) func(context.Context) (string, error) {
+	return func(context.Context) (string, error) { return password, nil }
+}
+
+// storedPassword returns a UsePassword callback that reads a secret store.
+func storedPassword(store *atomic.Value) func(context.Context) (string, error) {
+	return func(context.Context) (string, error) { return store.Load().(string), nil }
 }
 
 // A running client keeps its locks if the password changes in etcd shortly before it changes in the
@@ -212,10 +218,7 @@ func TestUsePassword_Changed(t *testing.T) {
 		},
 		"NewFromClient": func(t *testing.T, config clientv3.Config) (locker.Client, error) {
 			config.Logger = clientv3.NewCtxClient(t.Context()).GetLogger() // discards everything
-			etcd, err := clientv3.New(config)
-			require.NoError(t, err)
-			t.Cleanup(func() { etcd.Close() })
-			return locker.NewFromClient(t.Context(), etcd, 15)
+			return locker.NewFromClient(t.Context(), newEtcd(t, config), 15)
 		},
 	} {
 		t.Run(what, func(t *testing.T) {
@@ -224,7 +227,7 @@ func TestUsePassword_Changed(t *testing.T) {
 				var store atomic.Value
 				store.Store("first")
 				config := server.Config()
-				require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return store.Load().(string), nil }))
+				require.NoError(t, locker.UsePassword(&config, "service", storedPassword(&store)))
 				client, err := connect(t, config)
 				require.NoError(t, err)
 				defer client.Close()
@@ -251,7 +254,7 @@ func TestUsePassword_StoreFirst(t *testing.T) {
 		var store atomic.Value
 		store.Store("first")
 		config := server.Config()
-		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return store.Load().(string), nil }))
+		require.NoError(t, locker.UsePassword(&config, "service", storedPassword(&store)))
 		client, err := locker.NewFromConfig(t.Context(), config, 15)
 		require.NoError(t, err)
 		defer client.Close()
@@ -329,7 +332,7 @@ func TestUsePassword_OtherLogins(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		addServiceUser(t, server, "password")
 		config := server.Config()
-		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return "password", nil }))
+		require.NoError(t, locker.UsePassword(&config, "service", fixedPassword("password")))
 		etcd, err := clientv3.New(config)
 		require.NoError(t, err)
 		defer etcd.Close()
@@ -352,7 +355,7 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 				var store atomic.Value
 				store.Store("first")
 				config := server.Config()
-				require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return store.Load().(string), nil }))
+				require.NoError(t, locker.UsePassword(&config, "service", storedPassword(&store)))
 				client, err := locker.NewFromConfig(t.Context(), config, 15)
 				require.NoError(t, err)
 				defer client.Close()
@@ -365,7 +368,7 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 				time.Sleep(80 * time.Second)
 				require.Empty(t, ended)
 				another := server.Config()
-				require.NoError(t, locker.UsePassword(&another, "service", func(context.Context) (string, error) { return "first", nil }))
+				require.NoError(t, locker.UsePassword(&another, "service", fixedPassword("first")))
 				_, err = locker.NewFromConfig(t.Context(), another, 15)
 				require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
 				for len(done) > 0 {
@@ -390,7 +393,7 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 func TestUsePassword_NeverAccepted(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		config := server.Config()
-		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) { return "wrong", nil }))
+		require.NoError(t, locker.UsePassword(&config, "service", fixedPassword("wrong")))
 		client, err := locker.NewFromConfig(t.Context(), config, 15)
 		require.NoError(t, err)
 		defer client.Close()
@@ -478,13 +481,12 @@ func TestLoginsAtTheStart(t *testing.T) {
 	(&proxy{Cluster: cluster}).addUser(t, "service", "name")
 	var logins atomic.Int64
 	config := clientv3.Config{Endpoints: endpoints, Username: "service", Password: "service"}
-	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(
-		func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if _, ok := req.(*pb.AuthenticateRequest); ok {
-				logins.Add(1)
-			}
-			return invoke(ctx, method, req, reply, conn, opts...)
-		}))
+	config.DialOptions = append(config.DialOptions, intercept(func(_ context.Context, req any, send func() error) error {
+		if _, ok := req.(*pb.AuthenticateRequest); ok {
+			logins.Add(1)
+		}
+		return send()
+	}))
 	client, err := locker.NewFromConfig(t.Context(), config, 60)
 	require.NoError(t, err)
 	defer client.Close()

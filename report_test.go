@@ -129,7 +129,7 @@ func TestReport_Guard(t *testing.T) {
 			return resp.Succeeded
 		}
 		first := mustLock(t, server.NewClient(locker.WithPrefix("locks/")), "name", "v")
-		turn := start(func() locker.Report { return c.LockWait(t.Context(), "name", "v", nil) })
+		turn := startLock(t.Context(), c, "name", "v")
 		require.True(t, write(first))
 		require.NoError(t, first.Unlock())
 		r := <-turn
@@ -370,10 +370,10 @@ func isClosed(c <-chan struct{}) bool {
 
 func TestContended(t *testing.T) {
 	for _, pair := range conflicts {
-		hold, wait := acquirers[pair[0]], acquirers[pair[1]]
+		hold, wait := acquirers[pair.holder], acquirers[pair.waiter]
 		for _, local := range []bool{false, true} {
 			for _, early := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s behind %s local=%t early=%t", pair[1], pair[0], local, early), func(t *testing.T) {
+				t.Run(fmt.Sprintf("%s behind %s local=%t early=%t", pair.waiter, pair.holder, local, early), func(t *testing.T) {
 					simulate(t, func(t *testing.T, server *lockertest.Server) {
 						c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
 						if local {
@@ -416,7 +416,7 @@ func TestContended_NoConflict(t *testing.T) {
 			require.NoError(t, must(t, c.Semaphore("a", 3).LockWait(ctx, "v")).Unlock())
 		}
 		mustLock(t, other, "a/b", "v")
-		start(func() locker.Report { return c.LockWait(ctx, "a/b", "v", nil) })
+		startLock(ctx, c, "a/b", "v")
 		_, err := server.Etcd().Put(ctx, "a/.waiting/0", "another program's key")
 		require.NoError(t, err)
 		for i, signal := range signals {
@@ -453,7 +453,7 @@ func TestContended_WithoutTheLock(t *testing.T) {
 		for name, r := range map[string]locker.Report{"a": watched, "b": unwatched} {
 			require.NoError(t, r.Unlock())
 			mustLock(t, c, name, "next")
-			start(func() locker.Report { return c.LockWait(t.Context(), name, "v", nil) })
+			startLock(t.Context(), c, name, "v")
 			require.False(t, isClosed(r.Contended()), "the waiter is not waiting for this holder")
 		}
 		require.Zero(t, c.Stats().Watches)
@@ -483,10 +483,10 @@ func TestContended_DuringOutage(t *testing.T) {
 // Rejections that last less than a minute don't stop the watch, however often they recur.
 func TestContended_BriefRejections(t *testing.T) {
 	for _, pair := range conflicts {
-		t.Run(pair[1]+" behind "+pair[0], func(t *testing.T) {
+		t.Run(pair.waiter+" behind "+pair.holder, func(t *testing.T) {
 			behindProxy(t, func(t *testing.T, p *proxy) {
 				p.ttl = 600
-				contended := must(t, acquirers[pair[0]](t.Context(), p.newClient(t))).Contended()
+				contended := must(t, acquirers[pair.holder](t.Context(), p.newClient(t))).Contended()
 				for range 2 {
 					time.Sleep(2 * time.Minute)
 					p.reject(codes.PermissionDenied)
@@ -494,7 +494,7 @@ func TestContended_BriefRejections(t *testing.T) {
 					p.reject(codes.OK)
 				}
 				require.False(t, isClosed(contended))
-				go acquirers[pair[1]](t.Context(), p.newClient(t))
+				go acquirers[pair.waiter](t.Context(), p.newClient(t))
 				time.Sleep(10 * time.Second)
 				require.True(t, isClosed(contended), p.logged())
 			})

@@ -102,20 +102,34 @@ func simulate(t *testing.T, test func(t *testing.T, server *lockertest.Server)) 
 	t.Helper()
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		// Keepalives advance virtual time forever, so synctest cannot detect a stuck test.
-		stuck := time.AfterFunc(10*time.Hour, func() { panic(t.Name() + " is stuck") })
+		stuck := panicIfStuck(t, 10*time.Hour)
 		defer stuck.Stop()
+
 		test(t, lockertest.NewServer(t))
 	})
 }
 
-// mentions reports whether a request contains key as a substring. It searches the wire encoding,
-// because formatting the request as text is much slower.
-func mentions(t *testing.T, req any, key string) bool {
-	message, err := encoding.GetCodecV2("proto").Marshal(req)
+// panicIfStuck starts a timer that ends a test after the given virtual time. Keepalives advance
+// that time forever, so synctest cannot detect a stuck test.
+func panicIfStuck(t *testing.T, limit time.Duration) *time.Timer {
+	return time.AfterFunc(limit, func() { panic(t.Name() + " is stuck") })
+}
+
+// newEtcd returns an etcd client that is closed when the test ends.
+func newEtcd(t *testing.T, config clientv3.Config) *clientv3.Client {
+	t.Helper()
+	etcd, err := clientv3.New(config)
 	require.NoError(t, err)
-	defer message.Free()
-	return bytes.Contains(message.Materialize(), []byte(key))
+	t.Cleanup(func() { etcd.Close() })
+	return etcd
+}
+
+// setNoSpaceAlarm activates or deactivates the alarm that etcd raises when it is out of space.
+func setNoSpaceAlarm(t *testing.T, server *lockertest.Server, action pb.AlarmRequest_AlarmAction) {
+	t.Helper()
+	maintenance := pb.NewMaintenanceClient(server.Etcd().ActiveConnection())
+	_, err := maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: action, Alarm: pb.AlarmType_NOSPACE})
+	require.NoError(t, err)
 }
 
 // mustLock acquires a lock that must be free.
@@ -145,15 +159,25 @@ func start[T any](f func() T) <-chan T {
 	return result
 }
 
+// startLock calls LockWait in a new goroutine, and waits until it blocks or returns.
+func startLock(ctx context.Context, c locker.Client, name, value string) <-chan locker.Report {
+	return start(func() locker.Report { return c.LockWait(ctx, name, value, nil) })
+}
+
 // errOwn is an error of the caller's own, such as a callback's result or a cancellation cause.
 var errOwn = errors.New("fn's own")
 
 // slack is how much longer than the client's timeout a call may take.
 const slack = 500 * time.Millisecond
 
-func noWork(context.Context, int64) error { return nil }
+// These callbacks succeed immediately.
+func noWork(context.Context, int64) error          { return nil }
+func noWorkAll(context.Context, []int64) error     { return nil }
+func noSlotWork(context.Context, int, int64) error { return nil }
 
-func notLocked(context.Context, int64) error { panic("fn runs without the lock") }
+// These callbacks are for calls that must not acquire their locks.
+func notLocked(context.Context, int64) error      { panic("fn runs without the lock") }
+func notAllLocked(context.Context, []int64) error { panic("fn runs without the locks") }
 
 // reportErr returns the error of a failed Report. If the Report shows the lock as acquired or free,
 // it returns an "unexpected report" error instead.
@@ -183,8 +207,23 @@ var acquirers = map[string]func(context.Context, locker.Client) locker.Report{
 	"writer": func(ctx context.Context, c locker.Client) locker.Report { return c.WriteLock("a").LockWait(ctx, "v") },
 }
 
-// conflicts lists pairs of acquirers that exclude each other: a holder, and a waiter.
-var conflicts = [][2]string{{"lock", "lock"}, {"slot", "slot"}, {"reader", "writer"}, {"writer", "writer"}, {"writer", "reader"}}
+// conflicts lists pairs of acquirers that exclude each other.
+var conflicts = []struct{ holder, waiter string }{
+	{"lock", "lock"},
+	{"slot", "slot"},
+	{"reader", "writer"},
+	{"writer", "writer"},
+	{"writer", "reader"},
+}
+
+// exclusive returns the name of the acquirer that takes the same lock as the given one, but shares
+// it with no one.
+func exclusive(acquirer string) string {
+	if acquirer == "reader" {
+		return "writer"
+	}
+	return acquirer
+}
 
 // A proxy sits between clients and an in-memory etcd cluster, and can reject all their requests.
 type proxy struct {
@@ -218,21 +257,18 @@ func (p *proxy) logged() string {
 	return p.log.String()
 }
 
-// etcd returns an etcd client whose requests pass through intercept and then through the proxy.
-func (p *proxy) etcd(t *testing.T, intercept ...grpc.UnaryClientInterceptor) *clientv3.Client {
-	return p.etcdWith(t, grpc.WithChainUnaryInterceptor(intercept...))
-}
-
-func (p *proxy) etcdWith(t *testing.T, opts ...grpc.DialOption) *clientv3.Client {
+// etcd returns an etcd client whose requests pass through the interceptors in opts, and then
+// through the proxy.
+func (p *proxy) etcd(t *testing.T, opts ...grpc.DialOption) *clientv3.Client {
 	config := locker.Config([]string{"passthrough:///proxy"}, time.Second)
 	config.Username, config.Password = p.user, p.user
-	config.DialOptions = append(append(config.DialOptions, opts...),
+	config.DialOptions = append(config.DialOptions, opts...)
+	config.DialOptions = append(config.DialOptions,
 		p.network.DialOption(),
-		grpc.WithChainUnaryInterceptor(p.call), grpc.WithChainStreamInterceptor(p.open))
-	etcd, err := clientv3.New(config)
-	require.NoError(t, err)
-	t.Cleanup(func() { etcd.Close() })
-	return etcd
+		grpc.WithChainUnaryInterceptor(p.call),
+		grpc.WithChainStreamInterceptor(p.open),
+	)
+	return newEtcd(t, config)
 }
 
 // newClient returns a client whose requests pass through the proxy.
@@ -319,25 +355,55 @@ func (p *proxy) revoke(t *testing.T, user, key string) context.Context {
 	return root
 }
 
+// intercept returns a dial option that runs hook in place of each unary request. The hook calls
+// send to pass the request to etcd.
+func intercept(hook func(ctx context.Context, req any, send func() error) error) grpc.DialOption {
+	return grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, reply any,
+		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
+		send := func() error { return invoke(ctx, method, req, reply, cc, opts...) }
+		return hook(ctx, req, send)
+	})
+}
+
+// delayRequests returns a dial option that delays each unary request by d.
+func delayRequests(d time.Duration) grpc.DialOption {
+	return intercept(func(_ context.Context, _ any, send func() error) error {
+		time.Sleep(d)
+		return send()
+	})
+}
+
+func isTxn(req any) bool {
+	_, ok := req.(*pb.TxnRequest)
+	return ok
+}
+
+// mentions reports whether a request contains key as a substring. It searches the wire encoding,
+// because formatting the request as text is much slower.
+func mentions(t *testing.T, req any, key string) bool {
+	message, err := encoding.GetCodecV2("proto").Marshal(req)
+	require.NoError(t, err)
+	defer message.Free()
+	return bytes.Contains(message.Materialize(), []byte(key))
+}
+
 // A txnHook runs in place of a client's transaction. It calls send to pass the transaction to etcd.
 type txnHook func(ctx context.Context, txn *pb.TxnRequest, send func() error) error
 
 // newHookedClient returns a client whose transactions go through hook.
 func newHookedClient(t *testing.T, server *lockertest.Server, hook txnHook) locker.Client {
 	t.Helper()
-	intercept := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-		send := func() error { return invoke(ctx, method, req, reply, cc, opts...) }
+	hookTxns := intercept(func(ctx context.Context, req any, send func() error) error {
 		if txn, ok := req.(*pb.TxnRequest); ok {
 			return hook(ctx, txn, send)
 		}
 		return send()
-	}
+	})
 	config := server.Config()
-	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(intercept))
-	etcd, err := clientv3.New(config)
-	require.NoError(t, err)
-	t.Cleanup(func() { etcd.Close() })
-	c, err := locker.NewFromClient(context.Background(), etcd, 15)
+	config.DialOptions = append(config.DialOptions, hookTxns)
+
+	c, err := locker.NewFromClient(context.Background(), newEtcd(t, config), 15)
 	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
