@@ -291,7 +291,7 @@ func (p *proxy) reject(with codes.Code) {
 	p.streams = nil
 }
 
-func (p *proxy) rejection() error {
+func (p *proxy) rejectionLocked() error {
 	if p.rejectWith == codes.OK {
 		return nil
 	}
@@ -300,7 +300,7 @@ func (p *proxy) rejection() error {
 
 func (p *proxy) call(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	p.mu.Lock()
-	err := p.rejection()
+	err := p.rejectionLocked()
 	p.mu.Unlock()
 	if err != nil {
 		return err
@@ -311,7 +311,7 @@ func (p *proxy) call(ctx context.Context, method string, req, reply any, cc *grp
 func (p *proxy) open(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if err := p.rejection(); err != nil {
+	if err := p.rejectionLocked(); err != nil {
 		return nil, err
 	}
 	ctx, cancel := context.WithCancel(ctx)
