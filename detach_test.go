@@ -39,7 +39,8 @@ func TestDetach_OutlivesTheClient(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		events := make(chan locker.Event, 10)
 		c := server.NewClient(locker.WithPrefix("app/"), locker.WithObserver(func(e locker.Event) { events <- e }))
-		other, quit := server.NewClient(locker.WithPrefix("app/")), make(chan bool)
+		other := server.NewClient(locker.WithPrefix("app/"))
+		quit := make(chan bool)
 		r := must(t, c.Lock("a", "editor", quit))
 		time.Sleep(lockertest.TTL) // by now the client watches the key
 		token, err := r.Detach(t.Context(), time.Hour)
@@ -72,7 +73,8 @@ func TestDetach_OutlivesTheClient(t *testing.T) {
 func TestDetach_RoundsTheTTLUp(t *testing.T) {
 	const year = 365 * 24 * time.Hour
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, etcd := server.NewClient(), server.Etcd()
+		c := server.NewClient()
+		etcd := server.Etcd()
 		for ttl, want := range map[time.Duration]time.Duration{
 			1: 2 * time.Second, 5 * time.Second: 5 * time.Second, 5*time.Second + 1: 6 * time.Second, year - time.Second + 1: year, year: year,
 		} {
@@ -91,7 +93,8 @@ func TestDetach_KeepsTheQueue(t *testing.T) {
 	for _, contended := range []bool{false, true} { // a client that waited for the lock has more state
 		t.Run(fmt.Sprint("contended=", contended), func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
-				c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
+				c, other := server.NewClient(), server.NewClient()
+				ctx := t.Context()
 				wait := func(c locker.Client, value string) <-chan locker.Report {
 					return startLock(ctx, c, "a", value)
 				}
@@ -126,7 +129,8 @@ func TestDetach_KeepsTheQueue(t *testing.T) {
 
 func TestDetach_Rejected(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, ctx := server.NewClient(), t.Context()
+		c := server.NewClient()
+		ctx := t.Context()
 		rejected := func(ctx context.Context, r locker.Report, ttl time.Duration, reason string) {
 			t.Helper()
 			requests := c.Stats().Requests
@@ -203,7 +207,8 @@ func TestDetach_CanceledContextReleases(t *testing.T) {
 // Detach cancels the callback's context, which must stop neither Detach nor the enclosing call.
 func TestDetach_InCallback(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, tokens := server.NewClient(), map[string]int64{}
+		c := server.NewClient()
+		tokens := map[string]int64{}
 		detach := func(ctx context.Context, names ...string) (err error) {
 			for _, name := range names {
 				if tokens[name], err = locker.ReportFromContext(ctx, name).Detach(ctx, time.Hour); err != nil {
@@ -258,7 +263,9 @@ func TestDetach_WarnsAboutATTLWithoutAUnit(t *testing.T) {
 // The recipes show how an owner gets its token back.
 func TestDetach_TokenFromHolder(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		client, ctx, name := server.NewClient(), t.Context(), "a"
+		client := server.NewClient()
+		ctx := t.Context()
+		name := "a"
 		tokenFor := func(user string) (token int64, ok bool) {
 			holder, err := client.Holder(ctx, name)
 			if err != nil || holder.Value != user {
@@ -309,7 +316,8 @@ func TestByToken_NoLongerYours(t *testing.T) {
 	for what, call := range byToken {
 		t.Run(what, func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
-				c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
+				c, other := server.NewClient(), server.NewClient()
+				ctx := t.Context()
 				lost := func(name string, token int64, reason string) {
 					t.Helper()
 					before := tokenOf(t, c, name)
@@ -347,7 +355,8 @@ func TestByToken_Errors(t *testing.T) {
 	for what, call := range byToken {
 		t.Run(what, func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
-				c, ctx := server.NewClient(), t.Context()
+				c := server.NewClient()
+				ctx := t.Context()
 				token := mustDetach(t, c, "a", time.Hour)
 				canceled, cancel := context.WithCancel(ctx)
 				cancel()
@@ -392,8 +401,10 @@ func TestDetach_WithoutPermissionForTheQueue(t *testing.T) {
 // While etcd is out of space, Detach fails and releases the lock, but Extend and Release work.
 func TestDetach_NoSpace(t *testing.T) {
 	behindProxy(t, func(t *testing.T, p *proxy) {
-		c, other, ctx := p.newClient(t), p.newClient(t), t.Context()
-		token, r := mustDetach(t, c, "a", time.Hour), mustLock(t, c, "b", "v")
+		c, other := p.newClient(t), p.newClient(t)
+		ctx := t.Context()
+		token := mustDetach(t, c, "a", time.Hour)
+		r := mustLock(t, c, "b", "v")
 		startLock(ctx, other, "a", "waiter")
 		_, err := p.Leader().Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: p.Leader().ID})
 		require.NoError(t, err)

@@ -50,8 +50,11 @@ var calls = map[string]func(c locker.Client, name, value string) error{
 	"Follow": func(c locker.Client, name, _ string) error {
 		return c.Follow(context.Background(), name, func(locker.Holder) error { panic("the holder is not known") })
 	},
-	"Unlock":  func(c locker.Client, name, _ string) error { return c.Unlock(name, nil) },
-	"Get":     func(c locker.Client, name, _ string) error { _, err := c.Get(name); return err },
+	"Unlock": func(c locker.Client, name, _ string) error { return c.Unlock(name, nil) },
+	"Get": func(c locker.Client, name, _ string) error {
+		_, err := c.Get(name)
+		return err
+	},
 	"Inspect": func(c locker.Client, name, _ string) error { return reportErr(c.Inspect(name)) },
 	"Watch":   func(c locker.Client, name, _ string) error { return c.Watch(name, make(chan string), nil) },
 }
@@ -71,7 +74,8 @@ func TestErrorMessages(t *testing.T) {
 // If etcd is unresponsive, every call fails within the timeout, and none reports the lock as free.
 func TestNoAnswer(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, closing := server.NewClient(locker.WithTimeout(time.Second)), server.NewClient(locker.WithTimeout(time.Second))
+		c := server.NewClient(locker.WithTimeout(time.Second))
+		closing := server.NewClient(locker.WithTimeout(time.Second))
 		mustLock(t, c, "name", "v")
 		server.Freeze()
 		check := func(what string, call func() error) {
@@ -88,7 +92,10 @@ func TestNoAnswer(t *testing.T) {
 				check(what, func() error { return call(c, "free for "+what, "v") })
 			}
 		}
-		check("Holders", func() error { _, err := c.Holders(t.Context(), ""); return err })
+		check("Holders", func() error {
+			_, err := c.Holders(t.Context(), "")
+			return err
+		})
 		check("NewFromClient", func() error {
 			_, err := locker.NewFromClient(t.Context(), server.Etcd(), 15, locker.WithTimeout(time.Second))
 			return err
@@ -241,7 +248,8 @@ func TestNoAnswer_Reason(t *testing.T) {
 // The constructors also report a missed deadline as ErrNoAnswer, with or without authentication.
 func TestNoAnswer_DeadlineOfNew(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		etcd, config := server.Etcd(), server.Config()
+		etcd := server.Etcd()
+		config := server.Config()
 		server.Freeze()
 		withUser := config
 		withUser.Username, withUser.Password = "service", "password"
@@ -309,7 +317,10 @@ func TestErrClosed_ContextCanceled(t *testing.T) {
 		const reason = "because the context it was created with is done"
 		for _, call := range []func(c locker.Client) error{
 			func(c locker.Client) error { return c.Lock("name", "v", nil).Err },
-			func(c locker.Client) error { _, err := c.Holders(t.Context(), ""); return err },
+			func(c locker.Client) error {
+				_, err := c.Holders(t.Context(), "")
+				return err
+			},
 		} {
 			require.ErrorIs(t, call(ended), locker.ErrClosed)
 			require.ErrorContains(t, call(ended), reason)
@@ -330,7 +341,8 @@ func TestLockDenied_AfterARelease(t *testing.T) {
 				for late := roundTrip / 4; late < 6*roundTrip; late += roundTrip / 2 {
 					synctest.Test(t, func(t *testing.T) {
 						server := lockertest.NewServer(t)
-						c, other := newDistantClient(t, server), newDistantClient(t, server)
+						c := newDistantClient(t, server)
+						other := newDistantClient(t, server)
 						var held locker.Report
 						if history == "another client releases to this one" {
 							held = must(t, hold(t.Context(), other))
@@ -358,7 +370,8 @@ func TestLockDenied_DoAll(t *testing.T) {
 		for limit := 2*roundTrip + roundTrip/4; limit < 12*roundTrip; limit += roundTrip / 2 {
 			synctest.Test(t, func(t *testing.T) {
 				server := lockertest.NewServer(t)
-				c, r := newDistantClient(t, server), mustLock(t, server.NewClient(), held, "v")
+				c := newDistantClient(t, server)
+				r := mustLock(t, server.NewClient(), held, "v")
 				time.AfterFunc(6*roundTrip, func() { r.Unlock() })
 				if err := c.WaitAtMost(limit).DoAll(t.Context(), []string{"a", "b"}, "v", noWorkAll); err != nil {
 					requireDenied(t, err)
@@ -407,7 +420,10 @@ func TestLockDenied_NotIfEtcdHangsAfterARelease(t *testing.T) {
 		c := newDistantClient(t, server)
 		held := mustLock(t, c, "a", "v")
 		go server.NewClient().LockWait(t.Context(), "a", "v", nil)
-		time.AfterFunc(time.Second, func() { held.Unlock(); server.Freeze() })
+		time.AfterFunc(time.Second, func() {
+			held.Unlock()
+			server.Freeze()
+		})
 		err := c.WaitAtMost(2*time.Second).LockWait(t.Context(), "a", "v", nil).Err
 		require.ErrorIs(t, err, locker.ErrNoAnswer)
 		require.False(t, errors.As(err, new(locker.LockDenied)))

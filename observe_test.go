@@ -181,13 +181,15 @@ func TestWithObserver(t *testing.T) {
 // A blocked observer delays no lock operation, and later learns how many events it missed.
 func TestWithObserver_Slow(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		unblock, events, missed := make(chan struct{}), 0, 0
+		unblock := make(chan struct{})
+		events, missed := 0, 0
 		c := server.NewClient(locker.WithObserver(func(e locker.Event) {
 			<-unblock
 			events++
 			missed += e.Missed
 		}))
-		held, began := mustLock(t, c, "name", "v"), time.Now()
+		held := mustLock(t, c, "name", "v")
+		began := time.Now()
 		synctest.Wait() // the observer is blocked on its first event
 		for range 10_050 {
 			c.Lock("name", "v", nil)
@@ -280,14 +282,18 @@ type blockingHandler struct {
 
 func (blockingHandler) Enabled(context.Context, slog.Level) bool { return true }
 
-func (h blockingHandler) Handle(context.Context, slog.Record) error { <-h.unblock; return nil }
+func (h blockingHandler) Handle(context.Context, slog.Record) error {
+	<-h.unblock
+	return nil
+}
 
 func TestWithLogger_ABlockingHandlerDelaysNothing(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		h := blockingHandler{slog.DiscardHandler, make(chan struct{})}
 		defer close(h.unblock)
 		c := server.NewClient(locker.WithLogger(slog.New(h)))
-		lost, held := mustLock(t, c, "lost", secret), mustLock(t, c, "held", secret)
+		lost := mustLock(t, c, "lost", secret)
+		held := mustLock(t, c, "held", secret)
 		time.Sleep(time.Minute)
 		server.Delete("lost")
 		<-lost.Done

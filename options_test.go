@@ -28,7 +28,9 @@ import (
 // Every key gets the prefix, but callers never see it.
 func TestWithPrefix(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		a, b, outside := server.NewClient(locker.WithPrefix("locks/")), server.NewClient(locker.WithPrefix("locks/")), server.NewClient()
+		a := server.NewClient(locker.WithPrefix("locks/"))
+		b := server.NewClient(locker.WithPrefix("locks/"))
+		outside := server.NewClient()
 		held := mustLock(t, a, "name", "a")
 		waiting := startLock(t.Context(), b, "name", "b")
 		all, err := outside.Holders(t.Context(), "")
@@ -63,7 +65,8 @@ func TestUseCertificates_Rotation(t *testing.T) {
 	}
 	address := serve(t, &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return server.Load(), nil }})
 	network := etcdtest.NewNetwork(t, []string{"https://" + address})
-	dir, old, successor := t.TempDir(), certs.NewAuthority(t), certs.NewAuthority(t)
+	dir := t.TempDir()
+	old, successor := certs.NewAuthority(t), certs.NewAuthority(t)
 	trust(old)
 	files := old.IssueFiles(t, dir, "first")
 	config := clientv3.Config{Endpoints: network.Endpoints()}
@@ -152,7 +155,8 @@ func TestUseCertificates_Hosts(t *testing.T) {
 
 func TestUseCertificates_Files(t *testing.T) {
 	dir := t.TempDir()
-	good, other := certs.NewAuthority(t).IssueFiles(t, dir, "client"), certs.NewAuthority(t).IssueFiles(t, t.TempDir(), "client")
+	good := certs.NewAuthority(t).IssueFiles(t, dir, "client")
+	other := certs.NewAuthority(t).IssueFiles(t, t.TempDir(), "client")
 	write := func(name, text string) string {
 		path := filepath.Join(dir, name)
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))

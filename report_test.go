@@ -86,7 +86,8 @@ func TestReport_Remaining(t *testing.T) {
 		r := mustLock(t, server.NewClient(), "name", "v")
 		time.Sleep(time.Minute + time.Second) // between two keepalives
 		server.Freeze()
-		remaining, frozen := r.Remaining(), time.Now()
+		remaining := r.Remaining()
+		frozen := time.Now()
 		require.Greater(t, remaining, lockertest.TTL/2)
 		require.LessOrEqual(t, remaining, lockertest.TTL-200*time.Millisecond)
 		<-r.Done
@@ -122,7 +123,8 @@ func TestReport_Context(t *testing.T) {
 // yet.
 func TestReport_Guard(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, etcd := server.NewClient(locker.WithPrefix("locks/")), server.Etcd()
+		c := server.NewClient(locker.WithPrefix("locks/"))
+		etcd := server.Etcd()
 		write := func(r locker.Report) bool {
 			resp, err := etcd.Txn(t.Context()).If(r.Guard()).Then(clientv3.OpPut("data", "v")).Commit()
 			require.NoError(t, err)
@@ -179,7 +181,8 @@ func TestReport_CreatedByHand(t *testing.T) {
 // Every kind of callback can get its Report from its context.
 func TestReportFromContext(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, etcd := server.NewClient(locker.WithPrefix("locks/")), server.Etcd()
+		c := server.NewClient(locker.WithPrefix("locks/"))
+		etcd := server.Etcd()
 		check := func(ctx context.Context, name string, slot int, token int64) {
 			t.Helper()
 			r := locker.ReportFromContext(ctx, name)
@@ -190,13 +193,22 @@ func TestReportFromContext(t *testing.T) {
 			require.NoError(t, err)
 			require.True(t, resp.Succeeded)
 		}
-		fn := func(ctx context.Context, token int64) error { check(ctx, "name", 0, token); return nil }
+		fn := func(ctx context.Context, token int64) error {
+			check(ctx, "name", 0, token)
+			return nil
+		}
 		ctx, stop := context.WithCancel(t.Context())
 		for what, call := range map[string]func() error{
-			"Do":        func() error { return c.Do(t.Context(), "name", "v", fn) },
-			"TryDo":     func() error { _, err := c.TryDo(t.Context(), "name", "v", fn); return err },
-			"Lead":      func() error { return c.Lead(t.Context(), "name", "v", fn) },
-			"Once":      func() error { _, err := c.Once(t.Context(), "name", "v", time.Now(), fn); return err },
+			"Do": func() error { return c.Do(t.Context(), "name", "v", fn) },
+			"TryDo": func() error {
+				_, err := c.TryDo(t.Context(), "name", "v", fn)
+				return err
+			},
+			"Lead": func() error { return c.Lead(t.Context(), "name", "v", fn) },
+			"Once": func() error {
+				_, err := c.Once(t.Context(), "name", "v", time.Now(), fn)
+				return err
+			},
 			"ReadLock":  func() error { return c.ReadLock("name").Do(t.Context(), "v", fn) },
 			"WriteLock": func() error { return c.WriteLock("name").Do(t.Context(), "v", fn) },
 			"DoAll": func() error {
@@ -241,7 +253,8 @@ func TestReportFromContext(t *testing.T) {
 // the result looks like a failed try-lock.
 func TestReportFromContext_Nested(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, other := server.NewClient(), server.NewClient(locker.WithPrefix("other/"))
+		c := server.NewClient()
+		other := server.NewClient(locker.WithPrefix("other/"))
 		require.NoError(t, c.Do(t.Context(), "a", "v", func(ctx context.Context, outer int64) error {
 			return c.Do(ctx, "b", "v", func(ctx context.Context, _ int64) error {
 				require.Equal(t, outer, locker.ReportFromContext(ctx, "a").Token)
@@ -263,7 +276,8 @@ func TestReportFromContext_Nested(t *testing.T) {
 // Unlocking inside a callback cancels its context, and makes the enclosing call return ErrNotHeld.
 func TestReportFromContext_Unlock(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, runs := server.NewClient(), 0
+		c := server.NewClient()
+		runs := 0
 		fn := func(ctx context.Context, _ int64) error {
 			runs++
 			require.NoError(t, locker.ReportFromContext(ctx, "name").Unlock())
@@ -296,7 +310,8 @@ func TestReport_Compare(t *testing.T) {
 	c, err := locker.New(machines, 1, 3, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
-	first, second := mustLock(t, c, "compare/1", "v"), mustLock(t, c, "compare/2", "v")
+	first := mustLock(t, c, "compare/1", "v")
+	second := mustLock(t, c, "compare/2", "v")
 	taken := c.Lock("compare/1", "v", nil)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
@@ -375,7 +390,8 @@ func TestContended(t *testing.T) {
 			for _, early := range []bool{false, true} {
 				t.Run(fmt.Sprintf("%s behind %s local=%t early=%t", pair.waiter, pair.holder, local, early), func(t *testing.T) {
 					simulate(t, func(t *testing.T, server *lockertest.Server) {
-						c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
+						c, other := server.NewClient(), server.NewClient()
+						ctx := t.Context()
 						if local {
 							other = c
 						}
@@ -407,8 +423,10 @@ func TestContended(t *testing.T) {
 // Callers that don't conflict with the holder are not waiters.
 func TestContended_NoConflict(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		c, other, ctx := server.NewClient(), server.NewClient(), t.Context()
-		reader, lock := must(t, c.ReadLock("a").Lock(ctx, "v")), mustLock(t, c, "a", "v")
+		c, other := server.NewClient(), server.NewClient()
+		ctx := t.Context()
+		reader := must(t, c.ReadLock("a").Lock(ctx, "v"))
+		lock := mustLock(t, c, "a", "v")
 		slots := []locker.Report{must(t, c.Semaphore("a", 3).Lock(ctx, "v")), must(t, c.Semaphore("a", 3).Lock(ctx, "v"))}
 		signals := []<-chan struct{}{reader.Contended(), lock.Contended(), slots[0].Contended(), slots[1].Contended()}
 		for _, c := range []locker.Client{c, other} {
@@ -443,7 +461,8 @@ func TestContended_BehindForeignKey(t *testing.T) {
 func TestContended_WithoutTheLock(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
-		watched, unwatched := mustLock(t, c, "a", "v"), mustLock(t, c, "b", "v")
+		watched := mustLock(t, c, "a", "v")
+		unwatched := mustLock(t, c, "b", "v")
 		require.Nil(t, c.Lock("a", "v", nil).Contended())
 		require.Nil(t, locker.Report{}.Contended())
 		require.Zero(t, c.Stats().Watches)

@@ -83,7 +83,10 @@ func serveAt(t *testing.T, network, address string, security *tls.Config) string
 	}
 	cluster := memetcd.New(memetcd.Config{})
 	stop := cluster.Leader().Serve(listener)
-	t.Cleanup(func() { stop(); cluster.Close() })
+	t.Cleanup(func() {
+		stop()
+		cluster.Close()
+	})
 	return address
 }
 
@@ -322,8 +325,12 @@ func (p *proxy) open(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.Client
 // addUser enables authentication and adds a user who may read and write the given keys. A key that
 // ends in a slash is a prefix. New clients log in as that user.
 func (p *proxy) addUser(t *testing.T, name string, keys ...string) {
-	m, ctx := p.Leader(), t.Context()
-	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
+	m := p.Leader()
+	ctx := t.Context()
+	must := func(_ any, err error) {
+		t.Helper()
+		require.NoError(t, err)
+	}
 	must(m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Password: "root"}))
 	must(m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))
 	must(m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: name, Password: name}))

@@ -46,7 +46,9 @@ func withStartupJob(t *testing.T, test func(t *testing.T, s *startupJob)) {
 }
 
 func (s *startupJob) serve(ctx context.Context, client locker.Client, replica string) error {
-	base, upTo, log := daily(2*time.Hour), s.upTo, log.New(s.Output(), "", 0)
+	base := daily(2 * time.Hour)
+	upTo := s.upTo
+	log := log.New(s.Output(), "", 0)
 	times := base
 	if upTo > 0 {
 		times = jittered{base, upTo}.Next
@@ -115,7 +117,10 @@ func TestSample_FirstStart_JobFails(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withStartupJob(t, func(t *testing.T, s *startupJob) {
-				s.fails = func() bool { age := time.Since(s.began); return age >= c.from && age < c.to }
+				s.fails = func() bool {
+					age := time.Since(s.began)
+					return age >= c.from && age < c.to
+				}
 				s.deploy(3 * h)
 				s.deploy(5 * h)
 				require.Equal(t, c.want, s.days)
@@ -129,7 +134,8 @@ func TestSample_Share_WorkFails(t *testing.T) {
 	long(t)
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var logged strings.Builder
-		client, replica := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&logged, nil)))), "a"
+		client := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&logged, nil))))
+		replica := "a"
 		ctx, stop := context.WithTimeout(t.Context(), 8*time.Second)
 		defer stop()
 		var attempts atomic.Int64
@@ -226,7 +232,8 @@ func TestSample_Yield_LockIsLost(t *testing.T) {
 // A message is processed again if the work failed, but not if the lock was lost during the work.
 func TestSample_Messages(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
-		client, etcd := server.NewClient(), server.Etcd()
+		client := server.NewClient()
+		etcd := server.Etcd()
 		day, err := etcd.Grant(t.Context(), 24*60*60)
 		require.NoError(t, err)
 		type message struct{ id string }
