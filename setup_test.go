@@ -46,10 +46,12 @@ var foreign []string
 func TestMain(m *testing.M) {
 	debug.SetGCPercent(400) // the heap is so small that the default would collect constantly
 	foreign = etcdtest.EndpointsIn("LOCKER_ENDPOINTS")
-	if machines = etcdtest.Inherited(); len(machines) > 0 {
+	machines = etcdtest.Inherited()
+	if len(machines) > 0 {
 		etcdtest.Confine(machines)
 		os.Exit(m.Run())
 	}
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -57,9 +59,11 @@ func TestMain(m *testing.M) {
 	}
 	machines = []string{listener.Addr().String()}
 	etcdtest.Confine(machines)
+
 	cluster := memetcd.New(memetcd.Config{})
 	stop := cluster.Leader().Serve(listener)
 	code := m.Run()
+
 	stop()
 	cluster.Close()
 	os.Exit(code)
@@ -72,6 +76,7 @@ func serve(t *testing.T, security *tls.Config) string {
 	return serveAt(t, "tcp", "127.0.0.1:0", security)
 }
 
+// serveAt is like serve, but listens at the given address.
 func serveAt(t *testing.T, network, address string, security *tls.Config) string {
 	t.Helper()
 	listener, err := net.Listen(network, address)
@@ -81,6 +86,7 @@ func serveAt(t *testing.T, network, address string, security *tls.Config) string
 		security.NextProtos = []string{"h2"}
 		listener = tls.NewListener(listener, security)
 	}
+
 	cluster := memetcd.New(memetcd.Config{})
 	stop := cluster.Leader().Serve(listener)
 	t.Cleanup(func() {
@@ -192,6 +198,7 @@ func reportErr(r locker.Report) error {
 	return r.Err
 }
 
+// requireDenied checks that err blames a holder and not etcd, and returns the holder's value.
 func requireDenied(t *testing.T, err error) (holder string) {
 	t.Helper()
 	var denied locker.LockDenied
@@ -235,11 +242,11 @@ type proxy struct {
 	log     strings.Builder // the clients' warnings; read it with logged
 	handler slog.Handler    // writes to log
 	ttl     int64           // for new clients, in seconds
+	user    string          // for new clients; also the password
 
-	mu         sync.Mutex // guards rejectWith and streams
-	user       string     // for new clients; also the password
-	rejectWith codes.Code // OK to forward requests
-	streams    []context.CancelFunc
+	mu         sync.Mutex           // guards rejectWith and streams
+	rejectWith codes.Code           // OK to forward requests
+	streams    []context.CancelFunc // each closes one stream
 }
 
 // behindProxy runs a test in virtual time against a new proxy.
@@ -249,7 +256,11 @@ func behindProxy(t *testing.T, test func(t *testing.T, p *proxy)) {
 		p := &proxy{Cluster: memetcd.New(memetcd.Config{}), network: memnet.New(), ttl: 15}
 		p.handler = slog.NewTextHandler(&p.log, &slog.HandlerOptions{Level: slog.LevelWarn})
 		t.Cleanup(p.Close)
-		t.Cleanup(p.Leader().Serve(p.network.Listen(memnet.AnyAddress)))
+
+		listener := p.network.Listen(memnet.AnyAddress)
+		stop := p.Leader().Serve(listener)
+		t.Cleanup(stop)
+
 		test(t, p)
 	})
 }
@@ -268,8 +279,8 @@ func (p *proxy) etcd(t *testing.T, opts ...grpc.DialOption) *clientv3.Client {
 	config.DialOptions = append(config.DialOptions, opts...)
 	config.DialOptions = append(config.DialOptions,
 		p.network.DialOption(),
-		grpc.WithChainUnaryInterceptor(p.call),
-		grpc.WithChainStreamInterceptor(p.open),
+		intercept(p.forward),
+		grpc.WithChainStreamInterceptor(p.openStream),
 	)
 	return newEtcd(t, config)
 }
@@ -284,16 +295,18 @@ func (p *proxy) newClient(t *testing.T) locker.Client {
 
 // reject closes all streams, and makes the proxy reject every request with the given code. Pass
 // codes.OK to resume forwarding.
-func (p *proxy) reject(with codes.Code) {
+func (p *proxy) reject(code codes.Code) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.rejectWith = with
-	for _, end := range p.streams {
-		end()
+
+	p.rejectWith = code
+	for _, cancel := range p.streams {
+		cancel()
 	}
 	p.streams = nil
 }
 
+// rejectionLocked returns the error for a new request, or nil if the proxy forwards requests.
 func (p *proxy) rejectionLocked() error {
 	if p.rejectWith == codes.OK {
 		return nil
@@ -301,22 +314,29 @@ func (p *proxy) rejectionLocked() error {
 	return status.Error(p.rejectWith, "unexpected HTTP status code received from server")
 }
 
-func (p *proxy) call(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+// forward sends a unary request to etcd, unless the proxy is rejecting requests.
+func (p *proxy) forward(_ context.Context, _ any, send func() error) error {
 	p.mu.Lock()
 	err := p.rejectionLocked()
 	p.mu.Unlock()
+
 	if err != nil {
 		return err
 	}
-	return invoke(ctx, method, req, reply, cc, opts...)
+	return send()
 }
 
-func (p *proxy) open(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+// openStream opens a stream that reject can close, unless the proxy is already rejecting requests.
+func (p *proxy) openStream(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
+	open grpc.Streamer, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if err := p.rejectionLocked(); err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	p.streams = append(p.streams, cancel)
 	return open(ctx, desc, cc, method, opts...)
@@ -331,18 +351,22 @@ func (p *proxy) addUser(t *testing.T, name string, keys ...string) {
 		t.Helper()
 		require.NoError(t, err)
 	}
+
 	must(m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Password: "root"}))
 	must(m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))
+
 	must(m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: name, Password: name}))
 	must(m.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: name}))
 	must(m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: name, Role: name}))
 	for _, key := range keys {
 		must(m.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: name, Perm: permissionFor(key)}))
 	}
+
 	must(m.AuthEnable(ctx, &pb.AuthEnableRequest{}))
 	p.user = name
 }
 
+// permissionFor returns read and write access to a key, or to a prefix if key ends in a slash.
 func permissionFor(key string) *authpb.Permission {
 	perm := &authpb.Permission{PermType: authpb.READWRITE, Key: []byte(key)}
 	if strings.HasSuffix(key, "/") {
@@ -357,7 +381,12 @@ func (p *proxy) revoke(t *testing.T, user, key string) context.Context {
 	token, err := p.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "root"})
 	require.NoError(t, err)
 	root := memetcd.WithToken(t.Context(), token.Token)
-	_, err = p.Leader().RoleRevokePermission(root, &pb.AuthRoleRevokePermissionRequest{Role: user, Key: []byte(key), RangeEnd: permissionFor(key).RangeEnd})
+
+	_, err = p.Leader().RoleRevokePermission(root, &pb.AuthRoleRevokePermissionRequest{
+		Role:     user,
+		Key:      []byte(key),
+		RangeEnd: permissionFor(key).RangeEnd,
+	})
 	require.NoError(t, err)
 	return root
 }
@@ -419,6 +448,7 @@ func newHookedClient(t *testing.T, server *lockertest.Server, hook txnHook) lock
 // roundTrip is how long the transactions of a distant client take.
 const roundTrip = 10 * time.Millisecond
 
+// newDistantClient returns a client whose transactions take half a roundTrip in each direction.
 func newDistantClient(t *testing.T, server *lockertest.Server) locker.Client {
 	return newHookedClient(t, server, func(_ context.Context, _ *pb.TxnRequest, send func() error) error {
 		time.Sleep(roundTrip / 2)
@@ -429,7 +459,8 @@ func newDistantClient(t *testing.T, server *lockertest.Server) locker.Client {
 
 // txnContains reports whether any branch of txn, however deeply nested, has a matching operation.
 func txnContains(txn *pb.TxnRequest, match func(*pb.RequestOp) bool) bool {
-	return slices.ContainsFunc(slices.Concat(txn.GetSuccess(), txn.GetFailure()), func(op *pb.RequestOp) bool {
+	ops := slices.Concat(txn.GetSuccess(), txn.GetFailure())
+	return slices.ContainsFunc(ops, func(op *pb.RequestOp) bool {
 		return match(op) || txnContains(op.GetRequestTxn(), match)
 	})
 }
@@ -447,9 +478,14 @@ type txnGate struct {
 
 func newTxnGate(match func(*pb.RequestOp) bool) txnGate {
 	opened := make(chan struct{})
-	return txnGate{opened, sync.OnceFunc(func() { close(opened) }), match}
+	return txnGate{
+		opened: opened,
+		open:   sync.OnceFunc(func() { close(opened) }),
+		match:  match,
+	}
 }
 
+// hook is the gate's [txnHook].
 func (g txnGate) hook(ctx context.Context, txn *pb.TxnRequest, send func() error) error {
 	if txnContains(txn, g.match) {
 		select {
