@@ -66,8 +66,10 @@ func TestErrorMessages(t *testing.T) {
 		c := server.NewClient()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		require.EqualError(t, calls["Unlock"](c, "name", ""), `locker: unlock "name": lock is not held by this client`)
-		require.EqualError(t, c.Do(ctx, "name", "v", notLocked), `locker: lock "name" is held by "worker 1": context deadline exceeded`)
+		require.EqualError(t, c.Do(ctx, "name", "v", notLocked),
+			`locker: lock "name" is held by "worker 1": context deadline exceeded`)
 	})
 }
 
@@ -78,6 +80,7 @@ func TestNoAnswer(t *testing.T) {
 		closing := server.NewClient(locker.WithTimeout(time.Second))
 		mustLock(t, c, "name", "v")
 		server.Freeze()
+
 		check := func(what string, call func() error) {
 			began := time.Now()
 			err := call()
@@ -85,6 +88,7 @@ func TestNoAnswer(t *testing.T) {
 			require.False(t, errors.As(err, new(locker.LockNotFound)), what)
 			require.LessOrEqual(t, time.Since(began), time.Second+slack, what)
 		}
+
 		check("Close", closing.Close) // first, because the lease expires partway through the other calls
 		check("Unlock", func() error { return c.Unlock("name", nil) })
 		for what, call := range calls {
@@ -144,6 +148,7 @@ func TestClose_AtADeadline(t *testing.T) {
 		for range 100 {
 			waits = append(waits, start(func() error { return reportErr(c.LockWait(ctx, "name", "v", nil)) }))
 		}
+
 		<-ctx.Done()
 		c.Close()
 		for _, err := range waits {
@@ -159,6 +164,7 @@ func TestNoAnswer_Deadline(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		server.Freeze()
+
 		check := func(what string, call func(ctx context.Context, c locker.Client) error) {
 			ctx, cancel := context.WithTimeout(t.Context(), limit)
 			defer cancel()
@@ -177,6 +183,7 @@ func TestNoAnswer_Deadline(t *testing.T) {
 			require.ErrorIs(t, err, context.Canceled, what)
 			require.NotErrorIs(t, err, locker.ErrNoAnswer, what)
 		}
+
 		for what, call := range waits {
 			check(what, func(ctx context.Context, c locker.Client) error { return call(ctx, c, mustNotRun) })
 		}
@@ -184,8 +191,12 @@ func TestNoAnswer_Deadline(t *testing.T) {
 			_, err := c.TryDo(ctx, "b", "v", notLocked)
 			return err
 		})
-		check("Semaphore.Lock", func(ctx context.Context, c locker.Client) error { return reportErr(c.Semaphore("b", 2).Lock(ctx, "v")) })
-		check("WriteLock.Lock", func(ctx context.Context, c locker.Client) error { return reportErr(c.WriteLock("b").Lock(ctx, "v")) })
+		check("Semaphore.Lock", func(ctx context.Context, c locker.Client) error {
+			return reportErr(c.Semaphore("b", 2).Lock(ctx, "v"))
+		})
+		check("WriteLock.Lock", func(ctx context.Context, c locker.Client) error {
+			return reportErr(c.WriteLock("b").Lock(ctx, "v"))
+		})
 		require.ErrorIs(t, c.WaitAtMost(limit).Lock("b", "v", nil).Err, locker.ErrNoAnswer)
 	})
 }
@@ -196,16 +207,18 @@ func TestDeadline_OfOneCall(t *testing.T) {
 	for what, call := range waits {
 		t.Run(what, func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
-				config := server.Config()
-				config.DialOptions = append(config.DialOptions, intercept(func(ctx context.Context, req any, send func() error) error {
+				hang := intercept(func(ctx context.Context, req any, send func() error) error {
 					if strings.Contains(fmt.Sprint(req), `"b`) { // the lock b, and keys like b/.once
 						<-ctx.Done()
 						return ctx.Err()
 					}
 					return send()
-				}))
+				})
+				config := server.Config()
+				config.DialOptions = append(config.DialOptions, hang)
 				c, err := locker.NewFromConfig(t.Context(), config, 15)
 				require.NoError(t, err)
+
 				var others sync.WaitGroup
 				defer others.Wait()
 				defer c.Close()
@@ -215,6 +228,7 @@ func TestDeadline_OfOneCall(t *testing.T) {
 						time.Sleep(10 * time.Millisecond)
 					}
 				})
+
 				err = call(t.Context(), c.WaitAtMost(time.Second), mustNotRun)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				require.ErrorContains(t, err, "before etcd responded")
@@ -231,9 +245,11 @@ func TestNoAnswer_Reason(t *testing.T) {
 	cluster := memetcd.New(memetcd.Config{})
 	defer cluster.Close()
 	stop := cluster.Leader().Serve(listener)
+
 	c, err := locker.New([]string{listener.Addr().String()}, 5, 60, t.Context())
 	require.NoError(t, err)
 	stop()
+
 	var calls sync.WaitGroup
 	for what, call := range waits {
 		calls.Go(func() {
@@ -253,10 +269,17 @@ func TestNoAnswer_DeadlineOfNew(t *testing.T) {
 		server.Freeze()
 		withUser := config
 		withUser.Username, withUser.Password = "service", "password"
+
 		for what, connect := range map[string]func(ctx context.Context) (locker.Client, error){
-			"NewFromClient":             func(ctx context.Context) (locker.Client, error) { return locker.NewFromClient(ctx, etcd, 15) },
-			"NewFromConfig":             func(ctx context.Context) (locker.Client, error) { return locker.NewFromConfig(ctx, config, 15) },
-			"NewFromConfig with a user": func(ctx context.Context) (locker.Client, error) { return locker.NewFromConfig(ctx, withUser, 15) },
+			"NewFromClient": func(ctx context.Context) (locker.Client, error) {
+				return locker.NewFromClient(ctx, etcd, 15)
+			},
+			"NewFromConfig": func(ctx context.Context) (locker.Client, error) {
+				return locker.NewFromConfig(ctx, config, 15)
+			},
+			"NewFromConfig with a user": func(ctx context.Context) (locker.Client, error) {
+				return locker.NewFromConfig(ctx, withUser, 15)
+			},
 		} {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 			defer cancel()
@@ -284,8 +307,11 @@ func TestNoAnswer_HeldBeforeTheOutage(t *testing.T) {
 			go c.LockWait(t.Context(), name, "v", nil)
 		}
 		time.Sleep(time.Minute)
+
 		wait := func(name string) error { return c.WaitAtMost(time.Second).LockWait(t.Context(), name, "v", nil).Err }
 		require.ErrorAs(t, wait("name"), new(locker.LockDenied))
+
+		// Early in the outage, the client still knows that it holds its own lock.
 		server.Freeze()
 		for range 60 {
 			wait("name")
@@ -294,6 +320,8 @@ func TestNoAnswer_HeldBeforeTheOutage(t *testing.T) {
 				break
 			}
 		}
+
+		// Later in the outage, waits blame etcd.
 		for range 60 {
 			err := wait("name")
 			require.ErrorIs(t, err, locker.ErrNoAnswer)
@@ -312,8 +340,10 @@ func TestErrClosed_ContextCanceled(t *testing.T) {
 		require.NoError(t, err)
 		cancel()
 		synctest.Wait()
+
 		closed := server.NewClient()
 		require.NoError(t, closed.Close())
+
 		const reason = "because the context it was created with is done"
 		for _, call := range []func(c locker.Client) error{
 			func(c locker.Client) error { return c.Lock("name", "v", nil).Err },
@@ -343,6 +373,7 @@ func TestLockDenied_AfterARelease(t *testing.T) {
 						server := lockertest.NewServer(t)
 						c := newDistantClient(t, server)
 						other := newDistantClient(t, server)
+
 						var held locker.Report
 						if history == "another client releases to this one" {
 							held = must(t, hold(t.Context(), other))
@@ -351,8 +382,10 @@ func TestLockDenied_AfterARelease(t *testing.T) {
 							go acquirers[exclusive(pair.waiter)](t.Context(), other)
 							time.Sleep(time.Second)
 						}
+
 						time.AfterFunc(time.Second, func() { held.Unlock() })
-						if r := wait(t.Context(), c.WaitAtMost(time.Second+late)); r.Err != nil {
+						r := wait(t.Context(), c.WaitAtMost(time.Second+late))
+						if r.Err != nil {
 							requireDenied(t, r.Err)
 						}
 						time.Sleep(time.Second) // for the releases in flight
@@ -373,7 +406,9 @@ func TestLockDenied_DoAll(t *testing.T) {
 				c := newDistantClient(t, server)
 				r := mustLock(t, server.NewClient(), held, "v")
 				time.AfterFunc(6*roundTrip, func() { r.Unlock() })
-				if err := c.WaitAtMost(limit).DoAll(t.Context(), []string{"a", "b"}, "v", noWorkAll); err != nil {
+
+				err := c.WaitAtMost(limit).DoAll(t.Context(), []string{"a", "b"}, "v", noWorkAll)
+				if err != nil {
 					requireDenied(t, err)
 					require.ErrorIs(t, err, context.DeadlineExceeded)
 					require.ErrorContains(t, err, fmt.Sprintf("lock %q", held))
@@ -391,7 +426,10 @@ func TestLockDenied_FreeSlots(t *testing.T) {
 			must(t, server.NewClient().Semaphore("a", 1).Lock(t.Context(), "v"))
 			go server.NewClient().Semaphore("a", 1).LockWait(t.Context(), "v")
 			time.Sleep(time.Second)
-			requireDenied(t, newDistantClient(t, server).WaitAtMost(4*roundTrip).Semaphore("a", 2).LockWait(t.Context(), "v").Err)
+
+			c := newDistantClient(t, server)
+			r := c.WaitAtMost(4*roundTrip).Semaphore("a", 2).LockWait(t.Context(), "v")
+			requireDenied(t, r.Err)
 			time.Sleep(time.Second)
 		})
 	})
@@ -400,6 +438,7 @@ func TestLockDenied_FreeSlots(t *testing.T) {
 			etcd := server.Etcd()
 			lease, err := etcd.Grant(t.Context(), 60)
 			require.NoError(t, err)
+
 			c := newHookedClient(t, server, func(ctx context.Context, txn *pb.TxnRequest, send func() error) error {
 				if put := txn.Success[0].GetRequestPut(); put != nil {
 					etcd.Put(ctx, string(put.Key), "faster", clientv3.WithLease(lease.ID))
@@ -407,7 +446,9 @@ func TestLockDenied_FreeSlots(t *testing.T) {
 				time.Sleep(roundTrip)
 				return send()
 			})
-			requireDenied(t, c.WaitAtMost(10*roundTrip+1).Semaphore("a", 8).LockWait(t.Context(), "v").Err)
+
+			r := c.WaitAtMost(10*roundTrip+1).Semaphore("a", 8).LockWait(t.Context(), "v")
+			requireDenied(t, r.Err)
 			time.Sleep(time.Second)
 		})
 	})
@@ -420,10 +461,12 @@ func TestLockDenied_NotIfEtcdHangsAfterARelease(t *testing.T) {
 		c := newDistantClient(t, server)
 		held := mustLock(t, c, "a", "v")
 		go server.NewClient().LockWait(t.Context(), "a", "v", nil)
+
 		time.AfterFunc(time.Second, func() {
 			held.Unlock()
 			server.Freeze()
 		})
+
 		err := c.WaitAtMost(2*time.Second).LockWait(t.Context(), "a", "v", nil).Err
 		require.ErrorIs(t, err, locker.ErrNoAnswer)
 		require.False(t, errors.As(err, new(locker.LockDenied)))
@@ -439,9 +482,11 @@ func TestLockDenied_NotForAnEarlierHolder(t *testing.T) {
 		go server.NewClient().LockWait(t.Context(), "a", "v", nil)
 		go c.LockWait(t.Context(), "a", "v", nil)
 		time.Sleep(time.Second)
+
 		require.NoError(t, held.Unlock())
 		time.Sleep(roundTrip / 4)
-		require.ErrorContains(t, c.WaitAtMost(roundTrip/4).LockWait(t.Context(), "a", "v", nil).Err, "before etcd responded")
+		err := c.WaitAtMost(roundTrip/4).LockWait(t.Context(), "a", "v", nil).Err
+		require.ErrorContains(t, err, "before etcd responded")
 		time.Sleep(time.Second)
 	})
 }
@@ -457,10 +502,12 @@ func TestLockDenied_Canceled(t *testing.T) {
 						go acquirers[pair.waiter](t.Context(), server.NewClient())
 						time.Sleep(time.Second)
 					}
+
 					ctx, cancel := context.WithCancel(t.Context())
 					c := server.NewClient()
 					ended := start(func() error { return acquirers[pair.waiter](ctx, c).Err })
 					time.Sleep(time.Second)
+
 					server.Freeze()
 					defer server.Thaw()
 					began := time.Now()
