@@ -43,28 +43,35 @@ func TestDetach_OutlivesTheClient(t *testing.T) {
 		quit := make(chan bool)
 		r := must(t, c.Lock("a", "editor", quit))
 		time.Sleep(lockertest.TTL) // by now the client watches the key
+
 		token, err := r.Detach(t.Context(), time.Hour)
 		require.NoError(t, err)
 		require.Greater(t, token, r.Token)
 
+		// For this client, the lock counts as released.
 		<-r.Done
 		require.ErrorIs(t, r.Cause(), locker.ErrReleased)
 		require.ErrorIs(t, r.Unlock(), locker.ErrNotHeld)
 		require.ErrorIs(t, c.Unlock("a", nil), locker.ErrNotHeld)
 		_, err = r.Detach(t.Context(), time.Hour)
 		require.ErrorIs(t, err, locker.ErrNotHeld)
+
 		close(quit)
-		require.Equal(t, []locker.EventKind{locker.Acquired, locker.Released}, []locker.EventKind{(<-events).Kind, (<-events).Kind})
+		kinds := []locker.EventKind{(<-events).Kind, (<-events).Kind}
+		require.Equal(t, []locker.EventKind{locker.Acquired, locker.Released}, kinds)
 		require.Equal(t, locker.Fail, c.TryLock(t.Context(), "a", "again").Msg)
+
 		stats := c.Stats()
 		require.Equal(t, [3]int64{0, 1, 0}, [3]int64{int64(stats.Held), stats.Released, stats.LostKey})
 		require.NoError(t, c.Close())
 
+		// For everyone else, it is held until the TTL has passed.
 		time.Sleep(time.Hour - time.Millisecond)
 		h, err := other.Holder(t.Context(), "a")
 		require.NoError(t, err)
 		require.Equal(t, "editor", h.Value)
 		require.Equal(t, token, h.Token)
+
 		time.Sleep(2 * time.Millisecond)
 		require.Zero(t, tokenOf(t, other, "a"))
 	})
@@ -75,10 +82,16 @@ func TestDetach_RoundsTheTTLUp(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		etcd := server.Etcd()
+
 		for ttl, want := range map[time.Duration]time.Duration{
-			1: 2 * time.Second, 5 * time.Second: 5 * time.Second, 5*time.Second + 1: 6 * time.Second, year - time.Second + 1: year, year: year,
+			1:                      2 * time.Second,
+			5 * time.Second:        5 * time.Second,
+			5*time.Second + 1:      6 * time.Second,
+			year - time.Second + 1: year,
+			year:                   year,
 		} {
 			mustDetach(t, c, ttl.String(), ttl)
+
 			h, err := c.Holder(t.Context(), ttl.String())
 			require.NoError(t, err)
 			lease, err := etcd.TimeToLive(t.Context(), clientv3.LeaseID(h.Lease))
@@ -95,15 +108,17 @@ func TestDetach_KeepsTheQueue(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
 				c, other := server.NewClient(), server.NewClient()
 				ctx := t.Context()
-				wait := func(c locker.Client, value string) <-chan locker.Report {
-					return startLock(ctx, c, "a", value)
-				}
 				if contended {
 					earlier := mustLock(t, other, "a", "earlier")
 					time.AfterFunc(time.Second, func() { earlier.Unlock() })
 				}
 				r := must(t, c.LockWait(ctx, "a", "holder", nil))
-				waiters := []<-chan locker.Report{wait(server.NewClient(), "first"), wait(server.NewClient(), "second"), wait(c, "local")}
+				waiters := []<-chan locker.Report{
+					startLock(ctx, server.NewClient(), "a", "first"),
+					startLock(ctx, server.NewClient(), "a", "second"),
+					startLock(ctx, c, "a", "local"),
+				}
+
 				created := func() int64 {
 					resp, err := server.Etcd().Get(ctx, "a")
 					require.NoError(t, err)
@@ -115,6 +130,7 @@ func TestDetach_KeepsTheQueue(t *testing.T) {
 				require.NoError(t, err)
 				time.Sleep(time.Minute)
 				require.Equal(t, token, tokenOf(t, c, "a"))
+
 				require.NoError(t, other.Release(ctx, "a", token))
 				require.Equal(t, before, created(), "the key was deleted in between")
 				for _, w := range waiters {
@@ -140,14 +156,17 @@ func TestDetach_Rejected(t *testing.T) {
 			require.True(t, r.Held())
 			require.Equal(t, requests, c.Stats().Requests)
 		}
+
 		r := mustLock(t, c, "a", "v")
 		rejected(ctx, r, 0, `locker: detach lock "a": TTL 0s must be positive`)
 		rejected(ctx, r, -time.Second, "must be positive")
 		rejected(ctx, r, 365*24*time.Hour+1, "longer than a year")
 		rejected(nil, r, time.Minute, "nil context")
+
 		rejected(ctx, must(t, c.Semaphore("s", 2).Lock(ctx, "v")), time.Minute, "not a semaphore slot")
 		rejected(ctx, must(t, c.ReadLock("r").Lock(ctx, "v")), time.Minute, "not a read-write lock")
 		rejected(ctx, must(t, c.WriteLock("w").Lock(ctx, "v")), time.Minute, "not a read-write lock")
+
 		ran, err := c.Once(ctx, "job", "v", time.Now(), func(ctx context.Context, _ int64) error {
 			rejected(ctx, locker.ReportFromContext(ctx, "job"), time.Minute, "not the lock of a job")
 			return nil
@@ -159,6 +178,7 @@ func TestDetach_Rejected(t *testing.T) {
 			_, err := r.Detach(ctx, time.Minute)
 			require.ErrorIs(t, err, locker.ErrNotHeld)
 		}
+
 		require.NoError(t, c.Close())
 		_, err = r.Detach(ctx, time.Minute)
 		require.ErrorIs(t, err, locker.ErrClosed)
@@ -177,8 +197,10 @@ func TestDetach_LostLock(t *testing.T) {
 				if noticed {
 					<-r.Done
 				}
+
 				_, err := r.Detach(t.Context(), time.Hour)
 				require.ErrorIs(t, err, locker.ErrLost)
+
 				synctest.Wait()
 				require.Equal(t, next.Token, tokenOf(t, c, "a"))
 				_, leases := p.Size()
@@ -196,9 +218,11 @@ func TestDetach_CanceledContextReleases(t *testing.T) {
 		r := must(t, c.TryLock(ctx, "a", "v"))
 		cancel()
 		require.True(t, r.Held(), "the context bounds only the attempt")
+
 		_, err := r.Detach(ctx, time.Hour)
 		require.ErrorIs(t, err, context.Canceled)
 		require.False(t, r.Held())
+
 		synctest.Wait()
 		require.Zero(t, tokenOf(t, c, "a"))
 	})
@@ -211,15 +235,22 @@ func TestDetach_InCallback(t *testing.T) {
 		tokens := map[string]int64{}
 		detach := func(ctx context.Context, names ...string) (err error) {
 			for _, name := range names {
-				if tokens[name], err = locker.ReportFromContext(ctx, name).Detach(ctx, time.Hour); err != nil {
+				tokens[name], err = locker.ReportFromContext(ctx, name).Detach(ctx, time.Hour)
+				if err != nil {
 					return err
 				}
 				<-ctx.Done()
 			}
 			return nil
 		}
-		require.NoError(t, c.Do(t.Context(), "a", "v", func(ctx context.Context, _ int64) error { return detach(ctx, "a") }))
-		require.NoError(t, c.DoAll(t.Context(), []string{"b", "c", "d"}, "v", func(ctx context.Context, _ []int64) error { return detach(ctx, "b", "c") }))
+
+		err := c.Do(t.Context(), "a", "v", func(ctx context.Context, _ int64) error { return detach(ctx, "a") })
+		require.NoError(t, err)
+		err = c.DoAll(t.Context(), []string{"b", "c", "d"}, "v", func(ctx context.Context, _ []int64) error {
+			return detach(ctx, "b", "c")
+		})
+		require.NoError(t, err)
+
 		for _, name := range []string{"a", "b", "c", "d"} {
 			require.Equal(t, tokens[name], tokenOf(t, c, name), name)
 		}
@@ -230,9 +261,10 @@ func TestDetach_InCallback(t *testing.T) {
 func TestDetach_DeadlineInCallback(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
-		require.NoError(t, c.DoAll(t.Context(), []string{"a", "b"}, "v", func(ctx context.Context, _ []int64) error {
+		err := c.DoAll(t.Context(), []string{"a", "b"}, "v", func(ctx context.Context, _ []int64) error {
 			server.Freeze()
 			defer server.Thaw()
+
 			began := time.Now()
 			ctx, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
 			defer cancel()
@@ -242,7 +274,9 @@ func TestDetach_DeadlineInCallback(t *testing.T) {
 			require.NotErrorIs(t, err, context.Canceled)
 			require.Equal(t, 200*time.Millisecond, time.Since(began))
 			return nil
-		}))
+		})
+		require.NoError(t, err)
+
 		time.Sleep(time.Second)
 		require.Zero(t, tokenOf(t, c, "a"), "a failed Detach releases the lock")
 	})
@@ -253,6 +287,7 @@ func TestDetach_WarnsAboutATTLWithoutAUnit(t *testing.T) {
 		c := p.newClient(t)
 		mustDetach(t, c, "a", 500*time.Millisecond)
 		require.Empty(t, p.logged())
+
 		token := mustDetach(t, c, "b", 300)
 		require.Contains(t, p.logged(), "nanoseconds")
 		require.Contains(t, p.logged(), "ttl=300ns")
@@ -274,8 +309,10 @@ func TestDetach_TokenFromHolder(t *testing.T) {
 			return holder.Token, true
 		}
 		mustDetach(t, server.NewClient(), name, time.Hour)
+
 		_, ok := tokenFor("someone else")
 		require.False(t, ok)
+
 		token, _ := tokenFor("detached")
 		require.NoError(t, client.Release(ctx, name, token))
 	})
@@ -285,14 +322,17 @@ func TestExtend(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		token := mustDetach(t, server.NewClient(locker.WithPrefix("app/")), "a", time.Minute)
 		other := server.NewClient(locker.WithPrefix("app/"))
+
 		for range 3 {
 			time.Sleep(59 * time.Second)
 			until, err := other.Extend(t.Context(), "a", token)
 			require.NoError(t, err)
 			require.Equal(t, 54*time.Second, time.Until(until))
 		}
+
 		time.Sleep(time.Minute - time.Millisecond)
 		require.Equal(t, token, tokenOf(t, other, "a"))
+
 		time.Sleep(2 * time.Millisecond)
 		require.Zero(t, tokenOf(t, other, "a"))
 	})
@@ -327,6 +367,7 @@ func TestByToken_NoLongerYours(t *testing.T) {
 					require.ErrorContains(t, err, reason)
 					require.Equal(t, before, tokenOf(t, c, name))
 				}
+
 				lost("free", 0, "expired or was released")
 				lost("own", mustLock(t, c, "own", "v").Token, "not detached")
 				lost("attached", mustLock(t, other, "attached", "v").Token, "not detached")
@@ -335,6 +376,7 @@ func TestByToken_NoLongerYours(t *testing.T) {
 				old := mustDetach(t, other, "a", time.Minute)
 				time.Sleep(61 * time.Second)
 				lost("a", old, "expired or was released")
+
 				current := mustDetach(t, other, "a", time.Minute)
 				time.Sleep(59 * time.Second)
 				for _, token := range []int64{old, current - 1, current + 1, 0, -1} {
@@ -358,6 +400,7 @@ func TestByToken_Errors(t *testing.T) {
 				c := server.NewClient()
 				ctx := t.Context()
 				token := mustDetach(t, c, "a", time.Hour)
+
 				canceled, cancel := context.WithCancel(ctx)
 				cancel()
 				require.ErrorIs(t, call(canceled, c, "a", token), context.Canceled)
@@ -373,6 +416,7 @@ func TestByToken_Errors(t *testing.T) {
 					require.ErrorIs(t, err, locker.ErrNoAnswer)
 					require.NotErrorIs(t, err, locker.ErrLost)
 				}
+
 				server.Restart()
 				server.Thaw()
 				require.NoError(t, call(ctx, c, "a", token))
@@ -389,9 +433,11 @@ func TestDetach_WithoutPermissionForTheQueue(t *testing.T) {
 		token := mustDetach(t, c, "a", time.Hour)
 		p.ExpireTokens()
 		time.Sleep(2 * time.Second)
+
 		require.NoError(t, byToken["Extend"](t.Context(), c, "a", token))
 		require.NoError(t, c.Release(t.Context(), "a", token))
 		require.Zero(t, tokenOf(t, c, "a"))
+
 		for _, call := range byToken {
 			require.ErrorIs(t, call(t.Context(), c, "b", token), rpctypes.ErrPermissionDenied)
 		}
@@ -406,11 +452,17 @@ func TestDetach_NoSpace(t *testing.T) {
 		token := mustDetach(t, c, "a", time.Hour)
 		r := mustLock(t, c, "b", "v")
 		startLock(ctx, other, "a", "waiter")
-		_, err := p.Leader().Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: p.Leader().ID})
+
+		_, err := p.Leader().Alarm(ctx, &pb.AlarmRequest{
+			Action:   pb.AlarmRequest_ACTIVATE,
+			Alarm:    pb.AlarmType_NOSPACE,
+			MemberID: p.Leader().ID,
+		})
 		require.NoError(t, err)
 
 		_, err = r.Detach(ctx, time.Hour)
 		require.ErrorIs(t, err, rpctypes.ErrNoSpace)
+
 		require.NoError(t, byToken["Extend"](ctx, c, "a", token))
 		require.NoError(t, c.Release(ctx, "a", token))
 		synctest.Wait()
