@@ -33,6 +33,7 @@ func TestWithPrefix(t *testing.T) {
 		outside := server.NewClient()
 		held := mustLock(t, a, "name", "a")
 		waiting := startLock(t.Context(), b, "name", "b")
+
 		all, err := outside.Holders(t.Context(), "")
 		require.NoError(t, err)
 		require.Len(t, all, 1)
@@ -56,15 +57,21 @@ func TestUseCertificates_Rotation(t *testing.T) {
 	var server atomic.Pointer[tls.Config]
 	trust := func(a certs.Authority) {
 		server.Store(&tls.Config{
-			NextProtos: []string{"h2"}, Certificates: []tls.Certificate{a.Issue(t, "etcd")}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: a.Pool(),
+			NextProtos:   []string{"h2"},
+			Certificates: []tls.Certificate{a.Issue(t, "etcd")},
+			ClientAuth:   tls.RequireAndVerifyClientCert,
+			ClientCAs:    a.Pool(),
 			VerifyConnection: func(s tls.ConnectionState) error {
 				clients <- s.PeerCertificates[0].Subject.CommonName
 				return nil
 			},
 		})
 	}
-	address := serve(t, &tls.Config{GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return server.Load(), nil }})
+	address := serve(t, &tls.Config{
+		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return server.Load(), nil },
+	})
 	network := etcdtest.NewNetwork(t, []string{"https://" + address})
+
 	dir := t.TempDir()
 	old, successor := certs.NewAuthority(t), certs.NewAuthority(t)
 	trust(old)
@@ -80,10 +87,13 @@ func TestUseCertificates_Rotation(t *testing.T) {
 		network.Cut()
 		mustLock(t, c, "for the "+client, "v")
 		for etcdtest.Receive(t, clients) != client {
+			// Skip the connections that were made with an earlier certificate.
 		}
 	}
+
 	old.IssueFiles(t, dir, "second")
 	reconnect("second")
+
 	successor.IssueFiles(t, dir, "third")
 	trust(successor)
 	reconnect("third")
@@ -95,8 +105,10 @@ func TestUseCertificates_Rotation(t *testing.T) {
 	etcdtest.Eventually(t, "an error names the file", func() bool {
 		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 		defer cancel()
-		return strings.Contains(fmt.Sprint(c.LockWait(ctx, "other", "v", nil).Err), "no certificates found in "+files.CA)
+		r := c.LockWait(ctx, "other", "v", nil)
+		return strings.Contains(fmt.Sprint(r.Err), "no certificates found in "+files.CA)
 	})
+
 	require.NoError(t, os.WriteFile(files.CA, complete, 0o600))
 	mustLock(t, c, "name", "v")
 	require.True(t, held.Held())
@@ -115,6 +127,7 @@ func TestUseCertificates_Hosts(t *testing.T) {
 		return port
 	}
 	serveAt(t, "unix", socket, member("socket"))
+
 	for _, c := range []struct {
 		endpoints []string
 		settings  *tls.Config
@@ -140,13 +153,16 @@ func TestUseCertificates_Hosts(t *testing.T) {
 		etcd, err := clientv3.New(config)
 		require.NoError(t, err)
 		defer etcd.Close()
+
 		if c.reason != "" {
-			require.ErrorContains(t, connectError(func(timeout time.Duration) error {
+			err := connectError(func(timeout time.Duration) error {
 				_, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(timeout))
 				return err
-			}), c.reason)
+			})
+			require.ErrorContains(t, err, c.reason)
 			continue
 		}
+
 		client, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(time.Minute))
 		require.NoError(t, err)
 		require.NoError(t, client.Close())
@@ -164,6 +180,7 @@ func TestUseCertificates_Files(t *testing.T) {
 	}
 	empty := write("empty", "")
 	missing := filepath.Join(dir, "missing")
+
 	for _, c := range []struct{ authorities, cert, key, says string }{
 		{missing, "", "", missing},
 		{empty, "", "", "no certificates found in " + empty},
@@ -179,6 +196,7 @@ func TestUseCertificates_Files(t *testing.T) {
 		require.ErrorContains(t, locker.UseCertificates(&config, c.authorities, c.cert, c.key), c.says)
 		require.Equal(t, clientv3.Config{Endpoints: []string{"https://127.0.0.1:1"}}, config)
 	}
+
 	require.ErrorContains(t, locker.UseCertificates(&clientv3.Config{}, good.CA, "", ""), "endpoints")
 	var config clientv3.Config
 	require.NoError(t, locker.UseCertificates(&config, "", "", ""))
@@ -198,6 +216,7 @@ func addServiceUser(t *testing.T, server *lockertest.Server, password string) *c
 	}
 	_, err := etcd.AuthEnable(t.Context())
 	require.NoError(t, err)
+
 	config := server.Config()
 	config.Username, config.Password = "root", password
 	return newEtcd(t, config)
@@ -236,6 +255,7 @@ func TestUsePassword_Changed(t *testing.T) {
 				require.NoError(t, err)
 				defer client.Close()
 				held := mustLock(t, client, "held", "v")
+
 				for _, password := range []string{"second", "third"} {
 					_, err = root.UserChangePassword(t.Context(), "service", password)
 					require.NoError(t, err)
@@ -262,6 +282,7 @@ func TestUsePassword_StoreFirst(t *testing.T) {
 		client, err := locker.NewFromConfig(t.Context(), config, 15)
 		require.NoError(t, err)
 		defer client.Close()
+
 		before := "first"
 		for _, password := range []string{"second", "third"} {
 			time.Sleep(time.Minute)
@@ -285,21 +306,25 @@ func TestUsePassword_StoreDown(t *testing.T) {
 		root := addServiceUser(t, server, "password")
 		var calls atomic.Int64
 		var down atomic.Bool
-		config := server.Config()
-		require.NoError(t, locker.UsePassword(&config, "service", func(ctx context.Context) (string, error) {
+		readPassword := func(ctx context.Context) (string, error) {
 			deadline, ok := ctx.Deadline()
 			require.True(t, ok)
 			require.LessOrEqual(t, time.Until(deadline), 5*time.Second)
+
 			calls.Add(1)
 			if down.Load() {
 				return "", errors.New("the secret store is sealed")
 			}
 			return "password", nil
-		}))
+		}
+
+		config := server.Config()
+		require.NoError(t, locker.UsePassword(&config, "service", readPassword))
 		client, err := locker.NewFromConfig(t.Context(), config, 15)
 		require.NoError(t, err)
 		defer client.Close()
 		held := mustLock(t, client, "held", "v")
+
 		down.Store(true)
 		for range 3 {
 			server.Freeze()
@@ -318,11 +343,14 @@ func TestUsePassword_StoreDown(t *testing.T) {
 		err = client.Lock("name", "v", nil).Err
 		require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
 		require.ErrorContains(t, err, "read password for user service: the secret store is sealed")
+
 		time.Sleep(time.Minute)
 		require.Less(t, calls.Load(), int64(20))
+
 		down.Store(false)
 		time.Sleep(10 * time.Second)
 		require.ErrorIs(t, client.Lock("name", "v", nil).Err, rpctypes.ErrAuthFailed)
+
 		_, err = root.UserChangePassword(t.Context(), "service", "password")
 		require.NoError(t, err)
 		time.Sleep(10 * time.Second)
@@ -340,8 +368,10 @@ func TestUsePassword_OtherLogins(t *testing.T) {
 		etcd, err := clientv3.New(config)
 		require.NoError(t, err)
 		defer etcd.Close()
+
 		_, err = etcd.Authenticate(t.Context(), "root", "password")
 		require.NoError(t, err)
+
 		for _, user := range []string{"service", "another"} {
 			_, err = etcd.Authenticate(t.Context(), user, "wrong")
 			require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
@@ -363,18 +393,22 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 				client, err := locker.NewFromConfig(t.Context(), config, 15)
 				require.NoError(t, err)
 				defer client.Close()
+
 				done := make(chan struct{}, 10)
 				ctx, cancel := context.WithCancel(t.Context())
 				ended := start(func() error { return call(ctx, client, func() { done <- struct{}{} }) })
 				time.Sleep(10*time.Minute - time.Second) // the job is due in a second
+
 				_, err = root.UserChangePassword(t.Context(), "service", "second")
 				require.NoError(t, err)
 				time.Sleep(80 * time.Second)
 				require.Empty(t, ended)
+
 				another := server.Config()
 				require.NoError(t, locker.UsePassword(&another, "service", fixedPassword("first")))
 				_, err = locker.NewFromConfig(t.Context(), another, 15)
 				require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+
 				for len(done) > 0 {
 					<-done
 				}
@@ -385,6 +419,7 @@ func TestUsePassword_EtcdFirst(t *testing.T) {
 				if what != "Follow" { // Follow sees no change, because no one acquires the lock
 					<-done
 				}
+
 				cancel()
 				require.ErrorIs(t, <-ended, context.Canceled)
 			})
@@ -401,11 +436,13 @@ func TestUsePassword_NeverAccepted(t *testing.T) {
 		client, err := locker.NewFromConfig(t.Context(), config, 15)
 		require.NoError(t, err)
 		defer client.Close()
+
 		mustLock(t, server.NewClient(), "name", "another client")
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 		defer cancel()
 		ended := start(func() error { return longRunning["Lead"](ctx, client, nil) })
 		time.Sleep(time.Minute)
+
 		addServiceUser(t, server, "password")
 		require.ErrorIs(t, <-ended, rpctypes.ErrAuthFailed)
 	})
@@ -429,6 +466,7 @@ func TestUseLogin(t *testing.T) {
 			_, err = root.UserGrantRole(t.Context(), user, "root")
 			require.NoError(t, err)
 		}
+
 		next()
 		config := server.Config()
 		require.NoError(t, locker.UseLogin(&config, current))
@@ -436,12 +474,14 @@ func TestUseLogin(t *testing.T) {
 		require.NoError(t, err)
 		defer client.Close()
 		held := mustLock(t, client, "held", "v")
+
 		for range 5 {
 			last, _, _ := current(t.Context())
 			next()
 			time.Sleep(time.Minute)
 			_, err = root.UserDelete(t.Context(), last)
 			require.NoError(t, err)
+
 			require.NoError(t, mustLock(t, client, "other", "v").Unlock())
 			time.Sleep(2 * lockertest.TTL)
 			require.NoError(t, held.Cause())
@@ -454,6 +494,7 @@ func TestUsePassword_InvalidArguments(t *testing.T) {
 	constant := func(text string, err error) func(context.Context) (string, error) {
 		return func(context.Context) (string, error) { return text, err }
 	}
+
 	for says, c := range map[string]struct {
 		user     string
 		password func(context.Context) (string, error)
@@ -467,6 +508,7 @@ func TestUsePassword_InvalidArguments(t *testing.T) {
 		require.ErrorContains(t, locker.UsePassword(&config, c.user, c.password), says)
 		require.Empty(t, config)
 	}
+
 	require.ErrorContains(t, locker.UseLogin(&clientv3.Config{}, nil), "nil callback")
 }
 
@@ -479,18 +521,22 @@ func TestLoginsAtTheStart(t *testing.T) {
 	for _, m := range cluster.Members() {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		defer m.Serve(listener)()
+		stop := m.Serve(listener)
+		defer stop()
 		endpoints = append(endpoints, listener.Addr().String())
 	}
 	(&proxy{Cluster: cluster}).addUser(t, "service", "name")
+
 	var logins atomic.Int64
-	config := clientv3.Config{Endpoints: endpoints, Username: "service", Password: "service"}
-	config.DialOptions = append(config.DialOptions, intercept(func(_ context.Context, req any, send func() error) error {
+	countLogins := intercept(func(_ context.Context, req any, send func() error) error {
 		if _, ok := req.(*pb.AuthenticateRequest); ok {
 			logins.Add(1)
 		}
 		return send()
-	}))
+	})
+	config := clientv3.Config{Endpoints: endpoints, Username: "service", Password: "service"}
+	config.DialOptions = append(config.DialOptions, countLogins)
+
 	client, err := locker.NewFromConfig(t.Context(), config, 60)
 	require.NoError(t, err)
 	defer client.Close()
