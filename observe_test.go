@@ -30,6 +30,7 @@ func TestStats(t *testing.T) {
 		s = c.Stats()
 		require.Less(t, time.Since(s.LastRenewal), lockertest.TTL/2)
 		require.Positive(t, s.Watches)
+
 		queued := startLock(t.Context(), other, "name", "v")
 		require.Equal(t, 1, other.Stats().Queued)
 		require.NoError(t, held.Unlock())
@@ -74,6 +75,7 @@ func TestHealth_Outage(t *testing.T) {
 		s = c.Stats()
 		require.ErrorContains(t, s.Err, "lease has not been renewed for")
 		require.Equal(t, held.Remaining(), s.Remaining)
+
 		time.Sleep(s.Remaining)
 		require.False(t, held.Held())
 		require.Zero(t, c.Stats().Remaining)
@@ -85,10 +87,16 @@ func TestHealth_Outage(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		require.NoError(t, c.Stats().Err, "the client recovers without a call")
 		<-waiting
+
 		synctest.Wait() // until the log is written
 		lines := strings.Split(strings.TrimSpace(log.String()), "\n")
 		require.Less(t, len(lines), 10, "%s", log.String())
-		for _, part := range []string{"lease renewal is failing", "locks lost", "cannot acquire locks", "can acquire locks again"} {
+		for _, part := range []string{
+			"lease renewal is failing",
+			"locks lost",
+			"cannot acquire locks",
+			"can acquire locks again",
+		} {
 			require.Contains(t, log.String(), part)
 		}
 	})
@@ -101,10 +109,12 @@ func TestHealth_NoSpace(t *testing.T) {
 		var log bytes.Buffer
 		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
 		require.ErrorContains(t, c.Stats().Err, "database space exceeded")
+
 		time.Sleep(time.Minute)
 		setNoSpaceAlarm(t, server, pb.AlarmRequest_DEACTIVATE)
 		time.Sleep(2 * time.Second)
 		require.NoError(t, c.Stats().Err)
+
 		synctest.Wait() // until the log is written
 		require.Equal(t, 2, strings.Count(log.String(), "\n"), log.String())
 		require.Regexp(t, "(?s)the client cannot acquire locks.*space exceeded.*can acquire locks again", log.String())
@@ -116,14 +126,17 @@ func TestHealth_NoLease(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var log bytes.Buffer
 		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, nil))))
+
 		server.ExpireLeases()
 		server.Freeze()
 		time.Sleep(time.Minute)
 		server.Thaw()
 		time.Sleep(2 * time.Second)
+
 		require.NoError(t, c.Stats().Err)
 		synctest.Wait() // until the log is written
 		require.Less(t, strings.Count(log.String(), "\n"), 6, log.String())
+
 		require.NoError(t, c.Close())
 		require.ErrorIs(t, c.Stats().Err, locker.ErrClosed)
 		require.ErrorIs(t, locker.Client{}.Stats().Err, locker.ErrClosed)
@@ -133,7 +146,8 @@ func TestHealth_NoLease(t *testing.T) {
 func TestWithObserver(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var events []locker.Event
-		c := server.NewClient(locker.WithPrefix("p/"), locker.WithObserver(func(e locker.Event) { events = append(events, e) }))
+		observer := func(e locker.Event) { events = append(events, e) }
+		c := server.NewClient(locker.WithPrefix("p/"), locker.WithObserver(observer))
 		other := server.NewClient(locker.WithPrefix("p/"))
 		next := func() locker.Event {
 			t.Helper()
@@ -148,6 +162,7 @@ func TestWithObserver(t *testing.T) {
 		first := mustLock(t, other, "name", "v")
 		require.Equal(t, locker.Fail, c.Lock("name", "v", nil).Msg)
 		require.Equal(t, locker.Event{Kind: locker.Refused, Name: "name"}, next())
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		err := c.LockWait(ctx, "name", "v", nil).Err
@@ -158,6 +173,7 @@ func TestWithObserver(t *testing.T) {
 		require.NoError(t, first.Unlock())
 		held := <-waiting
 		require.Equal(t, locker.Event{Kind: locker.Acquired, Name: "name", Token: held.Token, Elapsed: time.Minute}, next())
+
 		time.Sleep(time.Minute)
 		require.NoError(t, held.Unlock())
 		require.Equal(t, locker.Event{Kind: locker.Released, Name: "name", Token: held.Token, Elapsed: time.Minute}, next())
@@ -167,7 +183,13 @@ func TestWithObserver(t *testing.T) {
 		time.Sleep(time.Minute)
 		server.Delete("p/name")
 		<-held.Done
-		require.Equal(t, locker.Event{Kind: locker.Lost, Name: "name", Token: held.Token, Elapsed: time.Minute, Err: held.Cause()}, next())
+		require.Equal(t, locker.Event{
+			Kind:    locker.Lost,
+			Name:    "name",
+			Token:   held.Token,
+			Elapsed: time.Minute,
+			Err:     held.Cause(),
+		}, next())
 
 		mustLock(t, c, "name", "v")
 		require.NoError(t, c.Close())
@@ -188,19 +210,23 @@ func TestWithObserver_Slow(t *testing.T) {
 			events++
 			missed += e.Missed
 		}))
+
 		held := mustLock(t, c, "name", "v")
 		began := time.Now()
 		synctest.Wait() // the observer is blocked on its first event
+
 		for range 10_050 {
 			c.Lock("name", "v", nil)
 		}
 		require.NoError(t, held.Unlock())
 		require.Zero(t, time.Since(began))
 		require.EqualValues(t, 51, c.Stats().EventsMissed)
+
 		close(unblock)
 		synctest.Wait()
 		require.Equal(t, 10_001, events)
 		require.Zero(t, missed)
+
 		mustLock(t, c, "name", "v")
 		synctest.Wait()
 		require.Equal(t, 51, missed, "the next event should report the missed ones")
@@ -221,6 +247,7 @@ func TestWithObserver_CallsTheClient(t *testing.T) {
 				seen <- locks[0]
 			}
 		}))
+
 		held := mustLock(t, c, "name", "v")
 		require.Equal(t, held.Token, (<-seen).Token)
 	})
@@ -228,7 +255,12 @@ func TestWithObserver_CallsTheClient(t *testing.T) {
 
 func TestEventKind_String(t *testing.T) {
 	for kind, name := range map[locker.EventKind]string{
-		locker.Acquired: "acquired", locker.Released: "released", locker.Lost: "lost", locker.Refused: "refused", -1: "unknown", 4: "unknown",
+		locker.Acquired: "acquired",
+		locker.Released: "released",
+		locker.Lost:     "lost",
+		locker.Refused:  "refused",
+		-1:              "unknown",
+		4:               "unknown",
 	} {
 		require.Equal(t, name, kind.String())
 	}
@@ -237,15 +269,23 @@ func TestEventKind_String(t *testing.T) {
 func TestWithLogger_LevelOfEachEvent(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var log bytes.Buffer
-		c := server.NewClient(locker.WithLogger(slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))))
+		logger := slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
+		c := server.NewClient(locker.WithLogger(logger))
+
 		lost := mustLock(t, c, "name", secret)
 		server.Delete("name")
 		<-lost.Done
 		require.NoError(t, mustLock(t, c, "name", secret).Unlock())
 		require.NoError(t, c.Close())
 		synctest.Wait()
-		for _, record := range []string{`DEBUG msg="locker: lease granted"`, `DEBUG msg="locker: acquired"`, `WARN msg="locker: locks lost"`,
-			`DEBUG msg="locker: released"`, `DEBUG msg="locker: lease closed"`} {
+
+		for _, record := range []string{
+			`DEBUG msg="locker: lease granted"`,
+			`DEBUG msg="locker: acquired"`,
+			`WARN msg="locker: locks lost"`,
+			`DEBUG msg="locker: released"`,
+			`DEBUG msg="locker: lease closed"`,
+		} {
 			require.Contains(t, log.String(), "level="+record)
 		}
 		require.NotContains(t, log.String(), secret)
@@ -258,6 +298,7 @@ func TestWithLogger_Readable(t *testing.T) {
 		var log bytes.Buffer
 		logger := slog.New(slog.NewJSONHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		c := server.NewClient(locker.WithLogger(logger), locker.WithPrefix("p/"))
+
 		lost := mustLock(t, c, "p/a", secret)
 		server.Delete("p/p/a")
 		<-lost.Done
@@ -266,7 +307,12 @@ func TestWithLogger_Readable(t *testing.T) {
 		server.Freeze()
 		time.Sleep(lockertest.TTL)
 		synctest.Wait()
-		for _, attributes := range []string{`"acquired","name":"p/a"`, `"locks lost","locks":1,"names":["p/a"]`, `"released","name":"p/b"`} {
+
+		for _, attributes := range []string{
+			`"acquired","name":"p/a"`,
+			`"locks lost","locks":1,"names":["p/a"]`,
+			`"released","name":"p/b"`,
+		} {
 			require.Contains(t, strings.ReplaceAll(log.String(), "locker: ", ""), attributes)
 		}
 		require.Regexp(t, `"lost_in":"\d(\.\d)?s"`, log.String())
@@ -292,9 +338,11 @@ func TestWithLogger_ABlockingHandlerDelaysNothing(t *testing.T) {
 		h := blockingHandler{slog.DiscardHandler, make(chan struct{})}
 		defer close(h.unblock)
 		c := server.NewClient(locker.WithLogger(slog.New(h)))
+
 		lost := mustLock(t, c, "lost", secret)
 		held := mustLock(t, c, "held", secret)
 		time.Sleep(time.Minute)
+
 		server.Delete("lost")
 		<-lost.Done
 		require.True(t, held.Held(), "the lease was renewed")

@@ -27,15 +27,18 @@ func TestReport_Unlock(t *testing.T) {
 		c := server.NewClient()
 		released := mustLock(t, c, "name", "v")
 		require.NoError(t, released.Unlock())
+
 		lost := mustLock(t, c, "name", "v")
 		server.ExpireLeases()
 		<-lost.Done
+
 		current := mustLock(t, c, "name", "v")
 		for range 2 {
 			require.ErrorIs(t, released.Unlock(), locker.ErrNotHeld)
 			require.ErrorIs(t, lost.Unlock(), locker.ErrLost)
 		}
 		require.True(t, current.Held())
+
 		require.NoError(t, c.Close())
 		require.ErrorIs(t, current.Unlock(), locker.ErrClosed)
 		require.ErrorIs(t, lost.Unlock(), locker.ErrLost)
@@ -69,6 +72,7 @@ func TestReport_End(t *testing.T) {
 				<-r.Done
 				require.False(t, r.Held())
 				require.Zero(t, r.Remaining())
+
 				<-ctx.Done()
 				for _, cause := range []error{r.Cause(), context.Cause(ctx)} {
 					require.ErrorIs(t, cause, test.cause)
@@ -85,11 +89,13 @@ func TestReport_Remaining(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		r := mustLock(t, server.NewClient(), "name", "v")
 		time.Sleep(time.Minute + time.Second) // between two keepalives
+
 		server.Freeze()
 		remaining := r.Remaining()
 		frozen := time.Now()
 		require.Greater(t, remaining, lockertest.TTL/2)
 		require.LessOrEqual(t, remaining, lockertest.TTL-200*time.Millisecond)
+
 		<-r.Done
 		require.Equal(t, remaining, time.Since(frozen))
 	})
@@ -130,17 +136,21 @@ func TestReport_Guard(t *testing.T) {
 			require.NoError(t, err)
 			return resp.Succeeded
 		}
+
 		first := mustLock(t, server.NewClient(locker.WithPrefix("locks/")), "name", "v")
 		turn := startLock(t.Context(), c, "name", "v")
 		require.True(t, write(first))
+
 		require.NoError(t, first.Unlock())
 		r := <-turn
 		require.False(t, write(first))
 		require.True(t, write(r)) // a handoff keeps the key's CreateRevision
+
 		server.Delete("locks/name")
 		require.False(t, write(r))
 		mustLock(t, server.NewClient(locker.WithPrefix("locks/")), "name", "v")
 		require.False(t, write(r))
+
 		require.False(t, write(c.Lock("name", "v", nil)))
 		require.False(t, write(locker.Report{}))
 	})
@@ -151,11 +161,13 @@ func TestReport_NotAcquired(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		mustLock(t, c, "name", "v")
+
 		for _, r := range []locker.Report{{}, {Msg: locker.Success}, c.Lock("name", "v", nil), c.Inspect("free")} {
 			require.False(t, r.Held())
 			require.Zero(t, r.Remaining())
 			require.Equal(t, locker.ErrNotHeld, r.Cause())
 			require.Equal(t, locker.ErrNotHeld, r.Unlock())
+
 			ctx, cancel := r.Context(t.Context())
 			require.Equal(t, locker.ErrNotHeld, context.Cause(ctx))
 			cancel()
@@ -171,6 +183,7 @@ func TestReport_CreatedByHand(t *testing.T) {
 	defer cancel()
 	require.True(t, r.Held())
 	require.NoError(t, r.Unlock())
+
 	close(done)
 	<-ctx.Done()
 	for _, err := range []error{r.Cause(), r.Unlock(), context.Cause(ctx)} {
@@ -189,6 +202,7 @@ func TestReportFromContext(t *testing.T) {
 			require.True(t, r.Held())
 			require.Positive(t, r.Remaining())
 			require.Equal(t, []any{locker.Success, token, slot}, []any{r.Msg, r.Token, r.Slot})
+
 			resp, err := etcd.Txn(ctx).If(r.Guard()).Commit()
 			require.NoError(t, err)
 			require.True(t, resp.Succeeded)
@@ -197,6 +211,7 @@ func TestReportFromContext(t *testing.T) {
 			check(ctx, "name", 0, token)
 			return nil
 		}
+
 		ctx, stop := context.WithCancel(t.Context())
 		for what, call := range map[string]func() error{
 			"Do": func() error { return c.Do(t.Context(), "name", "v", fn) },
@@ -242,7 +257,8 @@ func TestReportFromContext(t *testing.T) {
 				})
 			},
 		} {
-			if err := call(); !errors.Is(err, context.Canceled) {
+			err := call()
+			if !errors.Is(err, context.Canceled) {
 				require.NoError(t, err, what)
 			}
 		}
@@ -255,7 +271,8 @@ func TestReportFromContext_Nested(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
 		other := server.NewClient(locker.WithPrefix("other/"))
-		require.NoError(t, c.Do(t.Context(), "a", "v", func(ctx context.Context, outer int64) error {
+
+		err := c.Do(t.Context(), "a", "v", func(ctx context.Context, outer int64) error {
 			return c.Do(ctx, "b", "v", func(ctx context.Context, _ int64) error {
 				require.Equal(t, outer, locker.ReportFromContext(ctx, "a").Token)
 				return other.Do(ctx, "a", "v", func(ctx context.Context, inner int64) error {
@@ -266,7 +283,9 @@ func TestReportFromContext_Nested(t *testing.T) {
 					return nil
 				})
 			})
-		}))
+		})
+		require.NoError(t, err)
+
 		var noCtx context.Context
 		require.NoError(t, reportErr(locker.ReportFromContext(noCtx, "a")))
 		require.NoError(t, reportErr(locker.ReportFromContext(t.Context(), "a")))
@@ -286,6 +305,7 @@ func TestReportFromContext_Unlock(t *testing.T) {
 			mustLock(t, server.NewClient(), "name", "next").Unlock()
 			return nil
 		}
+
 		require.ErrorIs(t, c.Do(t.Context(), "name", "v", fn), locker.ErrNotHeld)
 		require.ErrorIs(t, c.Lead(t.Context(), "name", "v", fn), locker.ErrNotHeld)
 		for range 2 {
@@ -298,10 +318,10 @@ func TestReportFromContext_Unlock(t *testing.T) {
 }
 
 // A failure collects the message that testify prints for a failed assertion.
-type failure strings.Builder
+type failure struct{ strings.Builder }
 
 func (f *failure) Errorf(format string, args ...any) {
-	fmt.Fprintf((*strings.Builder)(f), format, args...)
+	fmt.Fprintf(f, format, args...)
 }
 
 // Reports can be compared with ==, reflect.DeepEqual and testify. A mismatch prints only a few
@@ -310,6 +330,7 @@ func TestReport_Compare(t *testing.T) {
 	c, err := locker.New(machines, 1, 3, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
+
 	first := mustLock(t, c, "compare/1", "v")
 	second := mustLock(t, c, "compare/2", "v")
 	taken := c.Lock("compare/1", "v", nil)
@@ -317,21 +338,25 @@ func TestReport_Compare(t *testing.T) {
 	defer cancel()
 	denied := c.LockWait(ctx, "compare/1", "v", nil)
 	all := []locker.Report{first, second, taken, denied, c.Lock("", "v", nil), {}}
+
 	for i, a := range all {
 		for k, b := range all {
 			require.Equal(t, i == k, a == b)
 			require.Equal(t, i == k, reflect.DeepEqual(a, b))
+
 			var printed failure
 			require.Equal(t, i == k, assert.Equal(&printed, a, b))
-			text := (*strings.Builder)(&printed).String()
+			text := printed.String()
 			require.Less(t, strings.Count(text, "\n"), 50, text)
 		}
 	}
+
 	require.Equal(t, taken, c.Lock("compare/1", "v", nil), "every lock that is already held should return the same Report")
-	require.NoError(t, c.Do(t.Context(), "compare/3", "v", func(ctx context.Context, _ int64) error {
+	err = c.Do(t.Context(), "compare/3", "v", func(ctx context.Context, _ int64) error {
 		require.True(t, locker.ReportFromContext(ctx, "compare/3") == locker.ReportFromContext(ctx, "compare/3"))
 		return nil
-	}))
+	})
+	require.NoError(t, err)
 }
 
 // Reports and Stats can be encoded as JSON. A struct that embeds a Report keeps its other fields.
@@ -344,6 +369,7 @@ func TestReport_JSON(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, want, string(got))
 		}
+
 		r := mustLock(t, c, "name", "v")
 		success := fmt.Sprintf(`"Err":null,"Msg":"success","Token":%d,"Slot":0`, r.Token)
 		requireJSON("{"+success+"}", r)
@@ -351,10 +377,13 @@ func TestReport_JSON(t *testing.T) {
 			locker.Report
 			Order string
 		}{r, "7"})
+
 		requireJSON(`{"Err":null,"Msg":"fail","Token":0,"Slot":0}`, c.Lock("name", "v", nil))
 		requireJSON(`{"Err":"locker: lock \"name\" is held by \"v\": context deadline exceeded","Msg":"fail","Token":0,"Slot":0}`,
 			c.WaitAtMost(time.Second).LockWait(t.Context(), "name", "v", nil))
-		requireJSON(`{"Err":"locker: lock \"\": invalid lock name: must not be empty","Msg":"fail","Token":0,"Slot":0}`, c.Lock("", "v", nil))
+		requireJSON(`{"Err":"locker: lock \"\": invalid lock name: must not be empty","Msg":"fail","Token":0,"Slot":0}`,
+			c.Lock("", "v", nil))
+
 		var back locker.Report
 		require.NoError(t, json.Unmarshal([]byte("{"+success+"}"), &back))
 		require.Equal(t, r.Token, back.Token)
@@ -366,11 +395,13 @@ func TestReport_JSON(t *testing.T) {
 			require.Contains(t, string(got), `{"Err":`+want)
 		}
 		requireErr("null")
+
 		server.Freeze()
 		time.Sleep(lockertest.TTL / 2)
 		requireErr(`"lease has not been renewed for `)
 		time.Sleep(lockertest.TTL)
 		requireErr(`"client has no etcd lease: `)
+
 		server.Thaw()
 		c.Close()
 		requireErr(`"locker: client is closed"`)
@@ -388,13 +419,15 @@ func TestContended(t *testing.T) {
 		hold, wait := acquirers[pair.holder], acquirers[pair.waiter]
 		for _, local := range []bool{false, true} {
 			for _, early := range []bool{false, true} {
-				t.Run(fmt.Sprintf("%s behind %s local=%t early=%t", pair.waiter, pair.holder, local, early), func(t *testing.T) {
+				name := fmt.Sprintf("%s behind %s local=%t early=%t", pair.waiter, pair.holder, local, early)
+				t.Run(name, func(t *testing.T) {
 					simulate(t, func(t *testing.T, server *lockertest.Server) {
 						c, other := server.NewClient(), server.NewClient()
 						ctx := t.Context()
 						if local {
 							other = c
 						}
+
 						r := must(t, hold(ctx, c))
 						if !early {
 							contended := r.Contended()
@@ -403,6 +436,7 @@ func TestContended(t *testing.T) {
 							require.False(t, isClosed(contended), "nobody is waiting")
 							require.Equal(t, contended, r.Contended())
 						}
+
 						waiter := start(func() locker.Report { return wait(ctx, other) })
 						require.True(t, isClosed(r.Contended()))
 						require.True(t, r.Held())
@@ -427,8 +461,12 @@ func TestContended_NoConflict(t *testing.T) {
 		ctx := t.Context()
 		reader := must(t, c.ReadLock("a").Lock(ctx, "v"))
 		lock := mustLock(t, c, "a", "v")
-		slots := []locker.Report{must(t, c.Semaphore("a", 3).Lock(ctx, "v")), must(t, c.Semaphore("a", 3).Lock(ctx, "v"))}
+		slots := []locker.Report{
+			must(t, c.Semaphore("a", 3).Lock(ctx, "v")),
+			must(t, c.Semaphore("a", 3).Lock(ctx, "v")),
+		}
 		signals := []<-chan struct{}{reader.Contended(), lock.Contended(), slots[0].Contended(), slots[1].Contended()}
+
 		for _, c := range []locker.Client{c, other} {
 			must(t, c.ReadLock("a").LockWait(ctx, "v"))
 			require.NoError(t, must(t, c.Semaphore("a", 3).LockWait(ctx, "v")).Unlock())
@@ -437,6 +475,7 @@ func TestContended_NoConflict(t *testing.T) {
 		startLock(ctx, c, "a/b", "v")
 		_, err := server.Etcd().Put(ctx, "a/.waiting/0", "another program's key")
 		require.NoError(t, err)
+
 		for i, signal := range signals {
 			require.False(t, isClosed(signal), "signal %d", i)
 		}
@@ -463,6 +502,7 @@ func TestContended_WithoutTheLock(t *testing.T) {
 		c := server.NewClient()
 		watched := mustLock(t, c, "a", "v")
 		unwatched := mustLock(t, c, "b", "v")
+
 		require.Nil(t, c.Lock("a", "v", nil).Contended())
 		require.Nil(t, locker.Report{}.Contended())
 		require.Zero(t, c.Stats().Watches)
@@ -485,11 +525,14 @@ func TestContended_DuringOutage(t *testing.T) {
 		t.Run(holder, func(t *testing.T) {
 			simulate(t, func(t *testing.T, server *lockertest.Server) {
 				other := server.NewClient()
-				r := must(t, acquirers[holder](t.Context(), server.NewClient(locker.WithTimeout(time.Second))))
+				c := server.NewClient(locker.WithTimeout(time.Second))
+				r := must(t, acquirers[holder](t.Context(), c))
+
 				server.Freeze()
 				contended := r.Contended()
 				time.Sleep(5 * time.Second)
 				require.False(t, isClosed(contended))
+
 				server.Thaw()
 				start(func() locker.Report { return acquirers[waiter](t.Context(), other) })
 				time.Sleep(time.Second)
@@ -505,7 +548,9 @@ func TestContended_BriefRejections(t *testing.T) {
 		t.Run(pair.waiter+" behind "+pair.holder, func(t *testing.T) {
 			behindProxy(t, func(t *testing.T, p *proxy) {
 				p.ttl = 600
-				contended := must(t, acquirers[pair.holder](t.Context(), p.newClient(t))).Contended()
+				held := must(t, acquirers[pair.holder](t.Context(), p.newClient(t)))
+				contended := held.Contended()
+
 				for range 2 {
 					time.Sleep(2 * time.Minute)
 					p.reject(codes.PermissionDenied)
@@ -513,6 +558,7 @@ func TestContended_BriefRejections(t *testing.T) {
 					p.reject(codes.OK)
 				}
 				require.False(t, isClosed(contended))
+
 				go acquirers[pair.waiter](t.Context(), p.newClient(t))
 				time.Sleep(10 * time.Second)
 				require.True(t, isClosed(contended), p.logged())
@@ -527,9 +573,11 @@ func TestContended_WithoutPermission(t *testing.T) {
 		p.addUser(t, "user", "a")
 		c := p.newClient(t)
 		contended := mustLock(t, c, "a", "v").Contended()
+
 		time.Sleep(time.Minute)
 		require.False(t, isClosed(contended))
 		require.Equal(t, 1, strings.Count(p.logged(), "cannot watch for waiters"), p.logged())
+
 		start(func() locker.Report { return acquirers["lock"](t.Context(), c) })
 		require.True(t, isClosed(contended))
 	})

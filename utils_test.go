@@ -25,12 +25,15 @@ func TestDebugOption_LogsToStandardOutput(t *testing.T) {
 		c := lockertest.New(t)
 		require.NoError(t, mustLock(t, c, "name of the lock", secret).Unlock())
 		require.NoError(t, c.Close())
+
 		text, err := os.ReadFile(path)
 		require.NoError(t, err)
 		return string(text)
 	}
+
 	require.Empty(t, output(""))
 	require.Empty(t, output("0"))
+
 	on := output("1")
 	for _, event := range []string{"lease granted", "acquired", "released", "lease closed"} {
 		require.Contains(t, on, "locker: "+event)
