@@ -81,6 +81,7 @@ func TestNoFatalWhileHolding(t *testing.T) {
 	for _, page := range pages(t) {
 		samples = append(samples, block.FindAllString(page, -1)...)
 	}
+
 	fatal := regexp.MustCompile(`(?s)\.(Lock|TryLock|LockWait)\([^)].*?(log\.Fatal\w*|os\.Exit)\(`)
 	for _, sample := range samples {
 		if code := fatal.FindString(sample); code != "" {
@@ -92,11 +93,15 @@ func TestNoFatalWhileHolding(t *testing.T) {
 // The samples that samples_test.go puts through failures are the ones that users see.
 func TestCopies(t *testing.T) {
 	marked := regexp.MustCompile(`(?ms)^\t*// Copied from (.*?):\n(.*?)^\t*// End of copy\.$`)
-	copies := marked.FindAllStringSubmatch(read(t, "tests/readme/samples_test.go")["tests/readme/samples_test.go"], -1)
+	source := read(t, samplesFile)[samplesFile]
+	copies := marked.FindAllStringSubmatch(source, -1)
 	require.NotEmpty(t, copies)
+
 	for _, match := range copies {
-		for name, text := range read(t, strings.Split(match[1], " and ")...) {
-			requirePart(t, indent.ReplaceAllString(text, ""), indent.ReplaceAllString(match[2], ""), name+" differs from its copy")
+		originals := strings.Split(match[1], " and ")
+		code := unindent(match[2])
+		for name, text := range read(t, originals...) {
+			requirePart(t, unindent(text), code, name+" differs from its copy")
 		}
 	}
 }
@@ -110,12 +115,14 @@ func TestCopies(t *testing.T) {
 func pasteExamples(t *testing.T, module string, sources map[string]string) error {
 	t.Helper()
 	dir := newDependentModule(t, module)
+
 	var errs []error
 	found := 0
 	for _, name := range slices.Sorted(maps.Keys(sources)) {
 		fset := token.NewFileSet()
 		file, err := parser.ParseFile(fset, name, sources[name], parser.ParseComments)
 		require.NoError(t, err)
+
 		for _, example := range doc.Examples(file) {
 			found++
 			function := "Example" + example.Name
@@ -123,27 +130,42 @@ func pasteExamples(t *testing.T, module string, sources map[string]string) error
 				errs = append(errs, fmt.Errorf("%s: %s is not self-contained", name, function))
 				continue
 			}
-			for _, helper := range topLevelNames(example.Play) {
-				if helper != "main" && !slices.Contains(exampleHelpers[function], helper) {
-					errs = append(errs, fmt.Errorf("%s: %s depends on the top-level declaration %s", name, function, helper))
-				}
+
+			for _, helper := range unlistedHelpers(function, example.Play) {
+				errs = append(errs, fmt.Errorf("%s: %s depends on the top-level declaration %s", name, function, helper))
 			}
-			var program bytes.Buffer
-			require.NoError(t, format.Node(&program, fset, example.Play))
-			text := strings.Replace(program.String(), "package main", "package examples", 1)
-			text = strings.Replace(text, "\nfunc main()", "\nfunc "+function+"()", 1)
-			pkg := filepath.Join(dir, path.Dir(name))
-			require.NoError(t, os.MkdirAll(pkg, 0o700))
-			require.NoError(t, os.WriteFile(filepath.Join(pkg, function+"_play.go"), []byte(text), 0o600))
+			writeExample(t, filepath.Join(dir, path.Dir(name)), function, fset, example.Play)
 		}
 	}
 	if found == 0 {
 		return errors.New("found no examples")
 	}
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-C", dir, "./...").CombinedOutput(); err != nil {
+
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-C", dir, "./...").CombinedOutput()
+	if err != nil {
 		errs = append(errs, fmt.Errorf("%w\n%s", err, out))
 	}
 	return errors.Join(errs...)
+}
+
+// unlistedHelpers returns the top-level names in an example's program that exampleHelpers doesn't
+// allow.
+func unlistedHelpers(function string, play *ast.File) []string {
+	return slices.DeleteFunc(topLevelNames(play), func(name string) bool {
+		return name == "main" || slices.Contains(exampleHelpers[function], name)
+	})
+}
+
+// writeExample writes an example's program to the directory pkg, with main renamed to function.
+func writeExample(t *testing.T, pkg, function string, fset *token.FileSet, play *ast.File) {
+	t.Helper()
+	var program bytes.Buffer
+	require.NoError(t, format.Node(&program, fset, play))
+	text := strings.Replace(program.String(), "package main", "package examples", 1)
+	text = strings.Replace(text, "\nfunc main()", "\nfunc "+function+"()", 1)
+
+	require.NoError(t, os.MkdirAll(pkg, 0o700))
+	require.NoError(t, os.WriteFile(filepath.Join(pkg, function+"_play.go"), []byte(text), 0o600))
 }
 
 // newDependentModule creates an empty module that requires a module of this repository, and returns
@@ -153,15 +175,21 @@ func newDependentModule(t *testing.T, module string) (dir string) {
 	const library = "github.com/PumpkinSeed/locker"
 	root, err := filepath.Abs(filepath.Join("..", ".."))
 	require.NoError(t, err)
+
 	dir = t.TempDir()
 	for _, name := range []string{"go.mod", "go.sum"} {
 		text, err := os.ReadFile(filepath.Join(root, module, name))
 		require.NoError(t, err)
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), text, 0o600))
 	}
+
 	required := path.Join(library, module)
-	run(t, "go", "mod", "edit", "-C", dir, "-module=example.com/user", "-require="+required+"@v1.0.0",
-		"-replace="+library+"="+root, "-replace="+required+"="+filepath.Join(root, module))
+	run(t, "go", "mod", "edit", "-C", dir,
+		"-module=example.com/user",
+		"-require="+required+"@v1.0.0",
+		"-replace="+library+"="+root,
+		"-replace="+required+"="+filepath.Join(root, module),
+	)
 	return dir
 }
 

@@ -37,14 +37,21 @@ type startupJob struct {
 	days []int      // the day of each successful run's tick; the test starts on day 0
 }
 
+// withStartupJob runs a test in virtual time. The job succeeds until the test replaces fails.
 func withStartupJob(t *testing.T, test func(t *testing.T, s *startupJob)) {
 	long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		test(t, &startupJob{T: t, server: lockertest.NewServer(t), began: time.Now(), fails: func() bool { return false }})
+		test(t, &startupJob{
+			T:      t,
+			server: lockertest.NewServer(t),
+			began:  time.Now(),
+			fails:  func() bool { return false },
+		})
 	})
 }
 
+// serve runs the recipe on one replica.
 func (s *startupJob) serve(ctx context.Context, client locker.Client, replica string) error {
 	base := daily(2 * time.Hour)
 	upTo := s.upTo
@@ -53,15 +60,20 @@ func (s *startupJob) serve(ctx context.Context, client locker.Client, replica st
 	if upTo > 0 {
 		times = jittered{base, upTo}.Next
 	}
+
 	job := func(_ context.Context, tick time.Time, _ int64) error {
 		if s.fails() {
 			return errDatabase
 		}
+
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.days = append(s.days, int(tick.Truncate(24*time.Hour).Sub(s.began)/(24*time.Hour)))
+		const day = 24 * time.Hour
+		sinceStart := tick.Truncate(day).Sub(s.began)
+		s.days = append(s.days, int(sinceStart/day))
 		return nil
 	}
+
 	// Copied from docs/recipes.md:
 	latest := base.Next(time.Now().Add(-24*time.Hour - upTo)) // for a daily schedule in UTC
 	_, err := client.Once(ctx, "job", replica, latest, func(ctx context.Context, token int64) error {
@@ -78,6 +90,7 @@ func (s *startupJob) serve(ctx context.Context, client locker.Client, replica st
 func (s *startupJob) deploy(end time.Duration) {
 	ctx, stop := context.WithDeadline(s.Context(), s.began.Add(end))
 	defer stop()
+
 	var results []<-chan error
 	for _, replica := range []string{"a", "b"} {
 		client, err := locker.NewFromClient(s.Context(), s.server.Etcd(), 6*3600) // few keepalives
@@ -85,6 +98,7 @@ func (s *startupJob) deploy(end time.Duration) {
 		defer client.Close()
 		results = append(results, start(func() error { return s.serve(ctx, client, replica) }))
 	}
+
 	for _, result := range results {
 		require.ErrorIs(s, <-result, context.DeadlineExceeded)
 	}
@@ -121,6 +135,7 @@ func TestSample_FirstStart_JobFails(t *testing.T) {
 					age := time.Since(s.began)
 					return age >= c.from && age < c.to
 				}
+
 				s.deploy(3 * h)
 				s.deploy(5 * h)
 				require.Equal(t, c.want, s.days)
@@ -138,6 +153,7 @@ func TestSample_Share_WorkFails(t *testing.T) {
 		replica := "a"
 		ctx, stop := context.WithTimeout(t.Context(), 8*time.Second)
 		defer stop()
+
 		var attempts atomic.Int64
 		var err error
 		workOn := func(ctx context.Context, partition int, _ int64) error {
@@ -145,10 +161,12 @@ func TestSample_Share_WorkFails(t *testing.T) {
 				<-ctx.Done()
 				return nil
 			}
+
 			attempts.Add(1)
 			time.Sleep(time.Millisecond)
 			return errDatabase
 		}
+
 		// Copied from docs/recipes.md and example_test.go:
 		worker := func(ctx context.Context, partition int, token int64) error {
 			// Keep working until the partition is reassigned or lost.
@@ -164,14 +182,19 @@ func TestSample_Share_WorkFails(t *testing.T) {
 		const partitions = 1024
 		err = client.Share(ctx, "example/share", replica, partitions, worker)
 		// End of copy.
+
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Less(t, attempts.Load(), int64(20))
+
 		synctest.Wait()
 		require.Contains(t, logged.String(), errDatabase.Error())
 	})
 }
 
-func reindex(ctx context.Context, client locker.Client, batches <-chan string, process func(context.Context, string) error) (_ bool, err error) {
+// reindex runs the recipe for a holder that yields, and reports whether it ran out of batches.
+func reindex(ctx context.Context, client locker.Client, batches <-chan string,
+	process func(context.Context, string) error,
+) (_ bool, err error) {
 	// Copied from docs/recipes.md and example_test.go:
 	finished := false
 	err = client.Do(ctx, "example/index", "reindexer", func(ctx context.Context, _ int64) error {
@@ -218,6 +241,7 @@ func TestSample_Yield_LockIsLost(t *testing.T) {
 			batches := make(chan string, 2)
 			batches <- "first"
 			batches <- "second"
+
 			_, err := reindex(t.Context(), client, batches, func(ctx context.Context, _ string) error {
 				server.Delete("example/index")
 				<-ctx.Done()
@@ -238,6 +262,7 @@ func TestSample_Messages(t *testing.T) {
 		require.NoError(t, err)
 		type message struct{ id string }
 		var process func(context.Context, message) error
+
 		// Copied from example_test.go:
 		handle := func(ctx context.Context, m message) error {
 			return client.Do(ctx, "example/messages/"+m.id, "replica 3", func(ctx context.Context, _ int64) error {
@@ -289,6 +314,7 @@ func TestSample_UniqueIDs(t *testing.T) {
 			node := server.NewClient().Semaphore("nodes", 1).Lock(t.Context(), "replica")
 			require.Equal(t, locker.Success, node.Msg, node.Err)
 			time.Sleep(time.Millisecond) // the sample's allowance for clock skew
+
 			// Copied from example_test.go:
 			var mu sync.Mutex // guards last
 			var last int64    // the timestamp and sequence number of the previous ID
@@ -316,13 +342,15 @@ func TestSample_UniqueIDs(t *testing.T) {
 				return id, nil
 			}
 			// End of copy.
-			for range 3 << 12 {
+
+			for range 3 << sequenceBits {
 				id, err := newID()
 				if err != nil || id <= previous {
 					t.Fatalf("got %d, %v after %d", id, err, previous)
 				}
 				previous = id
 			}
+
 			require.NoError(t, node.Unlock())
 			_, err := newID()
 			require.ErrorIs(t, err, locker.ErrReleased)

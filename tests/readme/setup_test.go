@@ -26,6 +26,7 @@ func simulate(t *testing.T, test func(t *testing.T, server *lockertest.Server)) 
 		// Keepalives advance virtual time forever, so synctest cannot detect a stuck test.
 		stuck := time.AfterFunc(10*time.Hour, func() { panic(t.Name() + " is stuck") })
 		defer stuck.Stop()
+
 		test(t, lockertest.NewServer(t))
 	})
 }
