@@ -92,7 +92,7 @@ func TestNoFatalWhileHolding(t *testing.T) {
 
 // The samples that samples_test.go puts through failures are the ones that users see.
 func TestCopies(t *testing.T) {
-	marked := regexp.MustCompile(`(?ms)^\t*// Copied from (.*?):\n(.*?)^\t*// End of copy\.$`)
+	marked := regexp.MustCompile(`(?ms)^\t*// Copied from (.*?):\n(.*?\n)\n?\t*// End of copy\.$`)
 	source := read(t, samplesFile)[samplesFile]
 	copies := marked.FindAllStringSubmatch(source, -1)
 	require.NotEmpty(t, copies)

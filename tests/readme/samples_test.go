@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log"
 	"log/slog"
+	"math/rand/v2"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -23,6 +24,18 @@ import (
 // second time. TestCopies checks that each copy matches its original.
 
 var errDatabase = errors.New("database is down")
+
+// jittered adds a random delay of less than upTo to each tick of a schedule.
+//
+// Copied from docs/recipes.md:
+type jittered struct {
+	schedule interface{ Next(time.Time) time.Time }
+	upTo     time.Duration
+}
+
+func (j jittered) Next(t time.Time) time.Time { return j.schedule.Next(t).Add(rand.N(j.upTo)) }
+
+// End of copy.
 
 // A startupJob is a fleet that follows the recipe for running a job at the first start. Its job is
 // due every day at 02:00.

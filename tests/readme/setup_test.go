@@ -1,7 +1,6 @@
 package readme
 
 import (
-	"math/rand/v2"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -54,11 +53,3 @@ func every(d time.Duration) scheduleFunc {
 func daily(at time.Duration) scheduleFunc {
 	return func(t time.Time) time.Time { return every(24 * time.Hour)(t.Add(-at)).Add(at) }
 }
-
-// jittered adds a random delay of less than upTo to each tick of a schedule.
-type jittered struct {
-	schedule interface{ Next(time.Time) time.Time }
-	upTo     time.Duration
-}
-
-func (j jittered) Next(t time.Time) time.Time { return j.schedule.Next(t).Add(rand.N(j.upTo)) }
