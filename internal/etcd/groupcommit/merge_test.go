@@ -19,7 +19,7 @@ import (
 const unmerged = (longStreak + MinLanes*MaxOps - 1) / (MinLanes * MaxOps) * (MinLanes * MaxOps)
 
 // mergeable returns a Committer whose calls pass their else branches as Reads.
-func mergeable(t *testing.T, etcd *fakeEtcd) *committer {
+func mergeable(t *testing.T, etcd *fakeKV) *committer {
 	c := newCommitter(t, etcd)
 	c.lazy = true
 	return c
@@ -46,7 +46,7 @@ func turn(n int) time.Duration { return time.Duration(2+n/(MinLanes*MaxOps)) * w
 
 func TestMerge_BeginsAfterALongRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := mergeable(t, &fakeEtcd{})
+		c := mergeable(t, &fakeKV{})
 		keys := c.callMany(unmerged + 4*MaxOps)
 		c.callers.Wait()
 		c.requirePut(t, keys...)
@@ -60,7 +60,7 @@ func TestMerge_BeginsAfterALongRun(t *testing.T) {
 
 func TestMerge_FailedComparisonCostsOneRoundTripAndEndsTheRun(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := mergeable(t, &fakeEtcd{})
+		c := mergeable(t, &fakeKV{})
 		const n = unmerged + MinLanes*MaxOps + 50
 		held := c.hold(t, n)
 		keys := c.callMany(unmerged + 8*MaxOps)
@@ -85,7 +85,7 @@ func TestMerge_FailedComparisonCostsOneRoundTripAndEndsTheRun(t *testing.T) {
 
 func TestMerge_NeverUnderContention(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := mergeable(t, &fakeEtcd{})
+		c := mergeable(t, &fakeKV{})
 		var held []string
 		for n := 0; n < 3*unmerged; n += longStreak / 2 {
 			held = append(held, c.hold(t, n))
@@ -102,7 +102,7 @@ func TestMerge_NeverUnderContention(t *testing.T) {
 // On a slow network, many groups leave before the first response shows any contention.
 func TestMerge_CountsOnlyOperationsThatHaveSucceeded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := mergeable(t, &fakeEtcd{})
+		c := mergeable(t, &fakeKV{})
 		c.callers.Wait()
 		c.conn = newConn(t, c.etcd, time.Second, time.Second)
 		require.Greater(t, c.Lanes()*MaxOps, 2*longStreak)
@@ -131,7 +131,7 @@ func TestMerge_RunEnds(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := mergeable(t, &fakeEtcd{})
+				c := mergeable(t, &fakeKV{})
 				c.callMany(unmerged + MinLanes*MaxOps)
 				end(t, c)
 				for i := range MaxOps {
@@ -147,7 +147,7 @@ func TestMerge_RunEnds(t *testing.T) {
 
 func TestMerge_SkipsSmallGroupsAndOtherTransactions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := mergeable(t, &fakeEtcd{})
+		c := mergeable(t, &fakeKV{})
 		keys := c.callMany(unmerged + MaxOps - 1)
 		c.lazy = false
 		c.call(within(time.Second), "handoff", "v")
@@ -166,7 +166,7 @@ func TestMerge_SkipsSmallGroupsAndOtherTransactions(t *testing.T) {
 // The retry finds the keys that the first attempt put, and their callers must be told why.
 func TestMerge_ReportsPendingAfterALostResponse(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := mergeable(t, &fakeEtcd{dropResponse: MinLanes + unmerged/MaxOps + 1})
+		c := mergeable(t, &fakeKV{dropResponse: MinLanes + unmerged/MaxOps + 1})
 		keys := c.callMany(unmerged + MaxOps)[unmerged:]
 		c.callers.Wait()
 		require.Subset(t, c.etcd.merged, keys)
@@ -182,7 +182,7 @@ func TestMerge_ReportsPendingAfterALostResponse(t *testing.T) {
 func TestMerge_ErrorReachesOnlyItsCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		denied := fmt.Sprint("key", unmerged+7)
-		c := mergeable(t, &fakeEtcd{reject: func(_ context.Context, _ int, keys []string) error {
+		c := mergeable(t, &fakeKV{reject: func(_ context.Context, _ int, keys []string) error {
 			if slices.Contains(keys, denied) {
 				return rpctypes.ErrGRPCPermissionDenied
 			}

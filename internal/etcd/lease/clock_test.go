@@ -43,7 +43,7 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := startLease(t, time.Minute, &fakeEtcd{})
+				l := startLease(t, time.Minute, &fakeLeases{})
 				time.Sleep(c.after)
 				suspended.Add(int64(c.suspended))
 				require.Equal(t, !c.lost, l.Remaining() > 0, "Remaining should reflect the suspension immediately")
@@ -60,7 +60,7 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 
 func TestLease_SuspensionDuringARenewalCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newLeaseOn(t, newConn(t, &fakeEtcd{}), time.Minute)
+		l := newLeaseOn(t, newConn(t, &fakeLeases{}), time.Minute)
 		synctest.Wait() // a renewer that starts late would find the lease due
 		sent := now()
 		for range 54 {
@@ -77,7 +77,7 @@ func BenchmarkAlive(b *testing.B) {
 	virtual := now
 	now = sinceBoot
 	defer func() { now = virtual }()
-	l := newLeaseOn(b, newConn(b, &fakeEtcd{}), time.Hour)
+	l := newLeaseOn(b, newConn(b, &fakeLeases{}), time.Hour)
 	require.NoError(b, l.extend(now(), time.Hour))
 	b.RunParallel(func(pb *testing.PB) {
 		for pb.Next() {

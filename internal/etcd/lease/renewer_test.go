@@ -31,7 +31,7 @@ func TestRenewer_ResendsToEachOtherMemberInTurn(t *testing.T) {
 		}
 		start, arrivals := time.Now(), make(chan arrival, 100)
 		// An identity check would show that all members are equally fast.
-		conn := newConn(t, &fakeEtcd{checksHang: true, renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
+		conn := newConn(t, &fakeLeases{checksHang: true, renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
 			if time.Since(start) < 2*interval {
 				return renewed(60, 1), nil
 			}
@@ -76,7 +76,7 @@ func TestRenewer_OneAttemptWaitsForALogin(t *testing.T) {
 	for name, hung := range map[string]int64{"then succeeds": 0, "then hangs": 1} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				etcd := &fakeEtcd{renew: func(ctx context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
+				etcd := &fakeLeases{renew: func(ctx context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
 					switch {
 					case stream == 1:
 						return nil, rpctypes.ErrGRPCInvalidAuthToken
@@ -102,7 +102,7 @@ func TestRenewer_OneAttemptWaitsForALogin(t *testing.T) {
 func TestRenewer_KeepsTheFasterStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		streams := make(chan int64, 100) // of each keepalive
-		etcd := &fakeEtcd{renew: func(ctx context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
+		etcd := &fakeLeases{renew: func(ctx context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
 			if streams <- stream; stream == 1 {
 				syncutil.Sleep(ctx, 2*overdue)
 			}

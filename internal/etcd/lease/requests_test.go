@@ -28,7 +28,7 @@ func TestGrant_Outcomes(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				etcd := &fakeEtcd{grant: func(_ context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
+				etcd := &fakeLeases{grant: func(_ context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
 					return granted(60), test.responses[attempt-1]
 				}}
 				conn := newConn(t, etcd)
@@ -45,7 +45,7 @@ func TestGrant_Outcomes(t *testing.T) {
 // made to reject it.
 func TestGrant_PartitionedMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn := newConn(t, &fakeEtcd{grant: func(ctx context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
+		conn := newConn(t, &fakeLeases{grant: func(ctx context.Context, attempt int64) (*pb.LeaseGrantResponse, error) {
 			if attempt > 2 {
 				return granted(60), nil
 			}
@@ -64,7 +64,7 @@ func TestGrant_PartitionedMember(t *testing.T) {
 // A deposed etcd leader acknowledges keepalives that the cluster never sees.
 func TestRenew_IgnoresDeposedLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		etcd := &fakeEtcd{renew: func(_ context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
+		etcd := &fakeLeases{renew: func(_ context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
 			if stream == 1 {
 				return renewed(60, 1), nil
 			}
@@ -81,7 +81,7 @@ func TestRenew_IgnoresDeposedLeader(t *testing.T) {
 // The followers respond to probes, but their keepalives never reach the etcd leader.
 func TestRenew_GetsPastFollowersThatCannotForward(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		etcd := &fakeEtcd{renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
+		etcd := &fakeLeases{renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
 			if ctx.Value(memberID{}) != uint64(3) {
 				return hang[*pb.LeaseKeepAliveResponse](ctx)
 			}
@@ -113,7 +113,7 @@ func TestRevoke_Outcomes(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				etcd := &fakeEtcd{}
+				etcd := &fakeLeases{}
 				etcd.revoke = func(context.Context) error { return test.responses[etcd.revokes.Load()-1] }
 				conn := newConn(t, etcd)
 				existed, err := Revoke(within(time.Second), conn, 2)
