@@ -14,6 +14,7 @@ func TestSinceBoot_IsTheBootClock(t *testing.T) {
 		require.NoError(t, unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts))
 		return time.Duration(ts.Nano())
 	}
+
 	for range 10_000 {
 		before := boot()
 		got := sinceBoot()

@@ -45,8 +45,10 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := startLease(t, time.Minute, &fakeLeases{})
 				time.Sleep(c.after)
+
 				suspended.Add(int64(c.suspended))
 				require.Equal(t, !c.lost, l.Remaining() > 0, "Remaining should reflect the suspension immediately")
+
 				time.Sleep(maxSleep)
 				synctest.Wait()
 				require.Equal(t, c.lost, syncutil.Closed(l.ctx.Done()), "a loss should be reported within a second")
@@ -62,11 +64,14 @@ func TestLease_SuspensionDuringARenewalCounts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLeaseOn(t, newConn(t, &fakeLeases{}), time.Minute)
 		synctest.Wait() // a renewer that starts late would find the lease due
+
+		const trustedSeconds = 54 // the TTL minus the margin
 		sent := now()
-		for range 54 {
+		for range trustedSeconds {
 			require.NoError(t, l.extend(sent, time.Minute))
 			suspended.Add(int64(time.Second))
 		}
+
 		require.Error(t, l.extend(sent, time.Minute))
 		require.False(t, l.Alive())
 	})
@@ -77,8 +82,10 @@ func BenchmarkAlive(b *testing.B) {
 	virtual := now
 	now = sinceBoot
 	defer func() { now = virtual }()
+
 	l := newLeaseOn(b, newConn(b, &fakeLeases{}), time.Hour)
 	require.NoError(b, l.extend(now(), time.Hour))
+
 	b.RunParallel(func(pb *testing.PB) {
 		for pb.Next() {
 			l.Alive()

@@ -29,19 +29,24 @@ func TestRenewer_ResendsToEachOtherMemberInTurn(t *testing.T) {
 			member any
 			at     time.Duration
 		}
-		start, arrivals := time.Now(), make(chan arrival, 100)
-		// An identity check would show that all members are equally fast.
-		conn := newConn(t, &fakeLeases{checksHang: true, renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
+		start := time.Now()
+		arrivals := make(chan arrival, 100)
+		renew := func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
 			if time.Since(start) < 2*interval {
 				return renewed(60, 1), nil
 			}
 			arrivals <- arrival{ctx.Value(memberID{}), time.Since(start)}
-			return hang[*pb.LeaseKeepAliveResponse](ctx)
-		}})
+			return nil, etcdtest.Hang(ctx)
+		}
+
+		// An identity check would show that all members are equally fast.
+		conn := newConn(t, &fakeLeases{checksHang: true, renew: renew})
 		etcdtest.PreferFirstMember(conn)
 		startLeaseOn(t, conn, time.Minute)
+
 		for i, member := range []uint64{1, 2, 3, 1, 2, 3} {
-			require.Equal(t, arrival{member, 2*interval + time.Duration(i)*overdue}, <-arrivals)
+			due := 2*interval + time.Duration(i)*overdue
+			require.Equal(t, arrival{member, due}, <-arrivals)
 		}
 	})
 }
@@ -52,14 +57,13 @@ func TestRenewer_NoResendWhileARoundMakesProgress(t *testing.T) {
 		const leases = maxUnread * 3 / 2
 		p, etcd, auth := newPool(t, ignore)
 		auth.enable()
-		etcd.renew = func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
-			syncutil.Sleep(ctx, 2*overdue/leases)
-			return renewed(60, 1), nil
-		}
+		etcd.renew = renewsAfter(2*overdue/leases, 60)
+
 		for i := range leases {
 			mustGet(t, p, fmt.Sprint("queue ", i))
 		}
 		time.Sleep(interval + 3*overdue)
+
 		require.EqualValues(t, leases, etcd.renewals.Load())
 		require.EqualValues(t, 1, etcd.streams.Load())
 		for _, l := range p.All() {
@@ -81,18 +85,20 @@ func TestRenewer_OneAttemptWaitsForALogin(t *testing.T) {
 					case stream == 1:
 						return nil, rpctypes.ErrGRPCInvalidAuthToken
 					case stream <= 1+hung:
-						return hang[*pb.LeaseKeepAliveResponse](ctx)
+						return nil, etcdtest.Hang(ctx)
 					}
 					return renewed(60, 1), nil
 				}}
-				etcd.auth.login = secondLoginTakes(login)
+				etcd.auth.Login = secondLoginTakes(login)
+
 				start := time.Now()
 				l := startLease(t, time.Minute, etcd)
 				time.Sleep(2 * interval)
-				require.EqualValues(t, 3, etcd.auth.logins.Load(), "the first login, the slow one and its backstop")
+
+				require.EqualValues(t, 3, etcd.auth.Logins.Load(), "the first login, the slow one and its backstop")
 				require.Equal(t, 2+hung, etcd.streams.Load())
 				require.NotNil(t, l.renewal.Load())
-				require.Equal(t, interval+login+time.Duration(hung)*overdue, l.renewal.Load().LastRenewal.Sub(start))
+				require.Equal(t, interval+login+time.Duration(hung)*overdue, lastRenewal(l).Sub(start))
 			})
 		})
 	}
@@ -103,13 +109,17 @@ func TestRenewer_KeepsTheFasterStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		streams := make(chan int64, 100) // of each keepalive
 		etcd := &fakeLeases{renew: func(ctx context.Context, stream int64) (*pb.LeaseKeepAliveResponse, error) {
-			if streams <- stream; stream == 1 {
+			streams <- stream
+			if stream == 1 {
 				syncutil.Sleep(ctx, 2*overdue)
 			}
 			return renewed(60, 1), nil
 		}}
+
 		startLease(t, time.Minute, etcd)
-		require.Equal(t, []int64{1, 2, 2, 2}, []int64{<-streams, <-streams, <-streams, <-streams})
+		firstFour := []int64{<-streams, <-streams, <-streams, <-streams}
+
+		require.Equal(t, []int64{1, 2, 2, 2}, firstFour)
 		require.EqualValues(t, 1, etcd.closed.Load(), "the late stream should be closed gracefully")
 	})
 }

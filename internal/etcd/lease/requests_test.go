@@ -32,10 +32,12 @@ func TestGrant_Outcomes(t *testing.T) {
 					return granted(60), test.responses[attempt-1]
 				}}
 				conn := newConn(t, etcd)
-				id, err := Grant(within(time.Second), conn, time.Minute, 0xabcdee)
+
+				const tag = 0xabcdee
+				id, err := Grant(etcdtest.Within(time.Second), conn, time.Minute, tag)
 				require.ErrorIs(t, err, test.err)
 				require.EqualValues(t, len(test.responses), etcd.grants.Load())
-				require.Equal(t, test.hasID, id&tagMask == 0xabcdee)
+				require.Equal(t, test.hasID, id&tagMask == tag)
 			})
 		})
 	}
@@ -52,10 +54,11 @@ func TestGrant_PartitionedMember(t *testing.T) {
 			if md, _ := metadata.FromOutgoingContext(ctx); len(md.Get(rpctypes.MetadataRequireLeaderKey)) > 0 {
 				return nil, rpctypes.ErrGRPCNoLeader
 			}
-			return hang[*pb.LeaseGrantResponse](ctx)
+			return nil, etcdtest.Hang(ctx)
 		}})
+
 		began := time.Now()
-		_, err := Grant(within(5*time.Second), conn, time.Minute, 0)
+		_, err := Grant(etcdtest.Within(5*time.Second), conn, time.Minute, 0)
 		require.NoError(t, err)
 		require.Less(t, time.Since(began), 100*ms)
 	})
@@ -72,7 +75,8 @@ func TestRenew_IgnoresDeposedLeader(t *testing.T) {
 		}}
 		conn := newConn(t, etcd)
 		require.NoError(t, conn.Observe(&pb.ResponseHeader{RaftTerm: 2}))
-		_, err := Renew(within(time.Second), conn, 2)
+
+		_, err := Renew(etcdtest.Within(time.Second), conn, 2)
 		require.ErrorIs(t, err, rpctypes.ErrLeaseNotFound)
 		require.EqualValues(t, 2, etcd.closed.Load(), "etcd 3.5 counts a canceled stream as a failure")
 	})
@@ -83,15 +87,16 @@ func TestRenew_GetsPastFollowersThatCannotForward(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		etcd := &fakeLeases{renew: func(ctx context.Context, _ int64) (*pb.LeaseKeepAliveResponse, error) {
 			if ctx.Value(memberID{}) != uint64(3) {
-				return hang[*pb.LeaseKeepAliveResponse](ctx)
+				return nil, etcdtest.Hang(ctx)
 			}
 			return renewed(60, 1), nil
 		}}
 		conn := newConn(t, etcd)
 		etcdtest.PreferFirstMember(conn)
 		etcdtest.TeachLatency(conn, ms, ms)
+
 		start := time.Now()
-		trusted, err := Renew(within(5*time.Second), conn, 2)
+		trusted, err := Renew(etcdtest.Within(5*time.Second), conn, 2)
 		require.NoError(t, err)
 		require.Equal(t, 54*time.Second, trusted)
 		require.Less(t, time.Since(start), time.Second)
@@ -116,7 +121,8 @@ func TestRevoke_Outcomes(t *testing.T) {
 				etcd := &fakeLeases{}
 				etcd.revoke = func(context.Context) error { return test.responses[etcd.revokes.Load()-1] }
 				conn := newConn(t, etcd)
-				existed, err := Revoke(within(time.Second), conn, 2)
+
+				existed, err := Revoke(etcdtest.Within(time.Second), conn, 2)
 				require.NoError(t, err)
 				require.Equal(t, test.existed, existed)
 			})
