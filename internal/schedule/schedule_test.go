@@ -25,13 +25,17 @@ type store struct {
 }
 
 func (s *store) write(u keys.Update) {
-	if s.revision, s.record = s.revision+1, nil; s.kvs == nil {
+	s.revision++
+	s.record = nil
+	if s.kvs == nil {
 		s.kvs = map[string]*mvccpb.KeyValue{}
 	}
+
 	for _, op := range u.Puts("job", keys.RecordKeys) {
 		put := op.GetRequestPut()
-		created := cmp.Or(keys.OrZero(s.kvs[string(put.Key)]).CreateRevision, s.revision)
-		s.kvs[string(put.Key)] = &mvccpb.KeyValue{Value: put.Value, CreateRevision: created, ModRevision: s.revision}
+		key := string(put.Key)
+		created := cmp.Or(keys.OrZero(s.kvs[key]).CreateRevision, s.revision)
+		s.kvs[key] = &mvccpb.KeyValue{Value: put.Value, CreateRevision: created, ModRevision: s.revision}
 	}
 }
 
@@ -51,8 +55,9 @@ func (s *store) decide(r *Replica, now time.Time) Decision {
 	if d := r.Decide(now); d.Action == Wait {
 		return d
 	}
+
 	record, revision := s.read()
-	*r = r.Observe(now, record, revision, true)
+	*r = r.Observe(now, record, revision, true /* permitted */)
 	return r.Decide(now)
 }
 
@@ -60,7 +65,8 @@ func (s *store) decide(r *Replica, now time.Time) Decision {
 func (s *store) serve(r *Replica, from, to time.Duration) (runs []time.Duration) {
 	for at := from; at < to; {
 		now := epoch.Add(at)
-		switch d := s.decide(r, now); d.Action {
+		d := s.decide(r, now)
+		switch d.Action {
 		case Record:
 			s.write(d.Update)
 			*r = r.Recorded(d.Update)
@@ -85,7 +91,8 @@ func (s *store) deploy(next func(time.Time) time.Time, from, to time.Duration) [
 func at(period time.Duration, offsets ...time.Duration) func(time.Time) time.Time {
 	return func(t time.Time) (next time.Time) {
 		for _, offset := range offsets {
-			if tick := (timetable{period: period, phase: offset}).base(t); next.IsZero() || tick.Before(next) {
+			tick := timetable{period: period, phase: offset}.base(t)
+			if next.IsZero() || tick.Before(next) {
 				next = tick
 			}
 		}
@@ -104,8 +111,10 @@ func TestReview_ClockSetBack(t *testing.T) {
 	var s store
 	r := New(at(day, 9*time.Hour), epoch)
 	s.serve(&r, 0, 3*time.Hour)
+
 	now := epoch.Add(3*time.Hour - time.Minute)
 	require.Equal(t, Wait, r.AdjustToClock(now).Decide(now).Action)
+
 	now = now.Add(-2 * time.Hour)
 	require.Equal(t, Read, r.AdjustToClock(now).Decide(now).Action)
 }
@@ -113,7 +122,11 @@ func TestReview_ClockSetBack(t *testing.T) {
 // A schedule changes on Wednesday at 16:10. The next run is at the new schedule's next tick, even
 // if the service restarts before then, or is down at that time.
 func TestScheduleChanges(t *testing.T) {
-	const h, week, change = time.Hour, 7 * day, 2*day + 16*time.Hour + 10*time.Minute
+	const (
+		h      = time.Hour
+		week   = 7 * day
+		change = 2*day + 16*time.Hour + 10*time.Minute
+	)
 	for name, c := range map[string]struct {
 		before, after func(time.Time) time.Time
 		first         time.Duration
@@ -134,9 +147,12 @@ func TestScheduleChanges(t *testing.T) {
 			for _, down := range []time.Duration{0, 5 * time.Minute} {
 				var s store
 				s.deploy(c.before, 0, change)
+
 				require.Empty(t, s.deploy(c.after, change, change+time.Minute))
 				require.Empty(t, s.deploy(c.after, change+time.Minute, c.first))
-				require.Equal(t, []time.Duration{c.first + down}, s.deploy(c.after, c.first+down, c.first+10*time.Minute))
+
+				runs := s.deploy(c.after, c.first+down, c.first+10*time.Minute)
+				require.Equal(t, []time.Duration{c.first + down}, runs)
 			}
 		})
 	}
@@ -146,7 +162,11 @@ func TestScheduleChanges(t *testing.T) {
 // looks like a new random offset unless the tick has moved by half a day or more.
 func TestTickMovesEarlier(t *testing.T) {
 	const h = time.Hour
-	for moved, want := range map[time.Duration][]time.Duration{18 * h: {20 * h}, 8*h + time.Minute: {20 * h}, 8 * h: nil} {
+	for moved, want := range map[time.Duration][]time.Duration{
+		18 * h:            {20 * h},
+		8*h + time.Minute: {20 * h},
+		8 * h:             nil,
+	} {
 		var s store
 		s.deploy(at(day, 20*h), -5*h, 19*h)
 		require.Equal(t, want, s.deploy(at(day, moved), 19*h, day), "moved to %v", moved)
@@ -157,7 +177,9 @@ func TestTickMovesEarlier(t *testing.T) {
 // the tick is being delayed.
 func TestOffsetPerProcess(t *testing.T) {
 	var s store
-	random, runs := rand.New(rand.NewPCG(1, 0)), map[time.Duration]int{}
+	random := rand.New(rand.NewPCG(1, 0))
+	runs := map[time.Duration]int{}
+
 	for d := range time.Duration(30) {
 		offset := time.Duration(random.Int64N(int64(11 * time.Hour))).Truncate(time.Minute)
 		next := func(t time.Time) time.Time { return at(day, 0)(t).Add(offset) }
@@ -165,6 +187,7 @@ func TestOffsetPerProcess(t *testing.T) {
 			runs[run/day]++
 		}
 	}
+
 	for d := time.Duration(1); d < 30; d++ {
 		require.Equal(t, 1, runs[d], "runs on day %d", d)
 	}
@@ -172,7 +195,11 @@ func TestOffsetPerProcess(t *testing.T) {
 
 // jittered delays each tick of a schedule by a random time that is drawn on every call.
 func jittered(next func(time.Time) time.Time, upTo time.Duration, random *rand.Rand) func(time.Time) time.Time {
-	return func(t time.Time) time.Time { return next(t).Add(time.Duration(random.Int64N(int64(upTo)))) }
+	return func(t time.Time) time.Time {
+		tick := next(t)
+		jitter := time.Duration(random.Int64N(int64(upTo)))
+		return tick.Add(jitter)
+	}
 }
 
 // A schedule with jitter gains a tick that comes before the recorded one.
@@ -183,6 +210,7 @@ func TestJitterAndAnAddedTick(t *testing.T) {
 			var s store
 			random := rand.New(rand.NewPCG(seed, 0))
 			s.deploy(jittered(at(day, 2*h), upTo, random), 0, 10*h)
+
 			runs := s.deploy(jittered(at(day, 2*h, 14*h), upTo, random), 10*h, day)
 			require.Len(t, runs, 1, "seed %d", seed)
 			require.InDelta(t, 14*h+upTo/2, runs[0], float64(upTo/2+time.Minute))
@@ -195,7 +223,12 @@ func TestJitterAndAnAddedTick(t *testing.T) {
 func TestScheduleThatIgnoresItsArgument(t *testing.T) {
 	var s store
 	clock := epoch
-	r := New(func(time.Time) time.Time { clock = clock.Add(1); return clock.Add(time.Hour) }, epoch)
+	inAnHour := func(time.Time) time.Time {
+		clock = clock.Add(1)
+		return clock.Add(time.Hour)
+	}
+	r := New(inAnHour, epoch)
+
 	var runs []time.Duration
 	for at := time.Duration(0); at < 3*time.Hour+30*time.Minute; at += time.Minute {
 		clock = epoch.Add(at)
@@ -207,10 +240,14 @@ func TestScheduleThatIgnoresItsArgument(t *testing.T) {
 // The record stores ticks in UTC, but a job gets them in the local time zone, like those of cron.
 func TestRecordedTickIsLocal(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 0))
-	for what, started := range map[string]time.Duration{"a jittered tick": 0, "a tick that was due at the start": 2 * day} {
+	for what, started := range map[string]time.Duration{
+		"a jittered tick":                  0,
+		"a tick that was due at the start": 2 * day,
+	} {
 		var s store
 		next := jittered(at(7*day, day), time.Hour, random)
 		s.deploy(next, 0, time.Minute)
+
 		r := New(next, epoch.Add(started))
 		d := s.decide(&r, epoch.Add(2*day))
 		require.Equal(t, Run, d.Action, what)
@@ -224,6 +261,7 @@ func TestCanaryDuringADelay(t *testing.T) {
 	var s store
 	r := New(func(t time.Time) time.Time { return at(day, 2*h)(t).Add(3 * h) }, epoch)
 	s.serve(&r, 0, day+3*h)
+
 	require.Empty(t, s.deploy(at(day, 10*h), day+3*h, day+3*h+time.Minute))
 	require.Equal(t, []time.Duration{day + 5*h}, s.serve(&r, day+3*h+time.Minute, 2*day))
 }
@@ -232,10 +270,13 @@ func TestCanaryDuringADelay(t *testing.T) {
 // new replica corrects that, so that the tick doesn't look missed later.
 func TestRollingDeploy(t *testing.T) {
 	var s store
-	old, fresh := New(at(5*time.Minute, 0), epoch), New(at(7*day, 0), epoch.Add(8*time.Minute))
+	old := New(at(5*time.Minute, 0), epoch)
+	fresh := New(at(7*day, 0), epoch.Add(8*time.Minute))
+
 	s.serve(&old, 0, 8*time.Minute)
 	require.Empty(t, s.serve(&fresh, 8*time.Minute, 9*time.Minute))
 	require.Equal(t, []time.Duration{10 * time.Minute}, s.serve(&old, 9*time.Minute, 12*time.Minute))
+
 	require.Empty(t, s.serve(&fresh, 12*time.Minute, time.Hour))
 	require.Empty(t, s.deploy(at(7*day, 0), day, 2*day))
 }
@@ -248,7 +289,10 @@ func TestWithoutRecord(t *testing.T) {
 		s.deploy(at(day, 0), -time.Hour, time.Minute)
 		delete(s.kvs, keys.Status("job"))
 		s.record = nil
-		require.Equal(t, want, s.deploy(at(day, 9*time.Hour), deploy, deploy+time.Hour))
+
+		runs := s.deploy(at(day, 9*time.Hour), deploy, deploy+time.Hour)
+		require.Equal(t, want, runs)
+
 		record, _ := s.read()
 		require.Equal(t, at(day, 9*time.Hour)(epoch.Add(deploy)), record.Next)
 	}
@@ -261,11 +305,15 @@ func TestFailureAfterTheNextTick(t *testing.T) {
 	hourly := at(time.Hour, 0)
 	s.deploy(hourly, 0, time.Minute)
 	a, b := New(hourly, epoch), New(hourly, epoch)
-	tick, end := epoch.Add(time.Hour), epoch.Add(2*time.Hour+time.Second)
+
+	tick := epoch.Add(time.Hour)
+	end := epoch.Add(2*time.Hour + time.Second)
 	require.Equal(t, Run, s.decide(&a, tick).Action)
 	require.Equal(t, Run, s.decide(&b, end).Action)
+
 	_, update := a.Finish(Decision{Tick: tick}, keys.Failed, tick, end, "v")
 	s.write(update)
+
 	d := s.decide(&b, end)
 	require.Equal(t, Run, d.Action)
 	require.WithinDuration(t, tick.Add(time.Hour), d.Tick, 0)
@@ -276,18 +324,23 @@ func TestClockIsSetBack(t *testing.T) {
 	var s store
 	r := New(at(time.Hour, 0), epoch.Add(365*day))
 	s.serve(&r, 365*day, 365*day+time.Minute)
-	require.Equal(t, []time.Duration{2 * time.Hour, 3 * time.Hour}, s.serve(&r, time.Minute, 3*time.Hour+time.Minute))
+
+	runs := s.serve(&r, time.Minute, 3*time.Hour+time.Minute)
+	require.Equal(t, []time.Duration{2 * time.Hour, 3 * time.Hour}, runs)
 }
 
 // Setting the clock back doesn't lengthen a backoff.
 func TestClockIsSetBackDuringBackoff(t *testing.T) {
 	var s store
 	s.deploy(at(day, 0), 0, time.Minute)
-	r, now := New(at(day, 0), epoch), epoch.Add(day+5*time.Hour)
+	r := New(at(day, 0), epoch)
+	now := epoch.Add(day + 5*time.Hour)
+
 	d := s.decide(&r, now)
 	r, update := r.Finish(d, keys.Failed, now, now, "v")
 	s.write(update)
 	require.Equal(t, BackOff, s.decide(&r, now).Action)
+
 	now = now.Add(-4 * time.Hour)
 	require.Equal(t, BackOff, s.decide(&r, now).Action)
 	require.Equal(t, Run, s.decide(&r, now.Add(minBackoff)).Action)

@@ -19,6 +19,12 @@ const runTime = 4 * time.Minute
 // may have to wait for a run.
 const settleTime = reviewInterval + 2*runTime
 
+// maxLateness is how long healthy replicas may take to cover a due tick before it counts as lost.
+const maxLateness = maxBackoff + 3*runTime
+
+// shownEvents is how many of the latest events a failure prints.
+const shownEvents = 30
+
 var forever = epoch.AddDate(100, 0, 0)
 
 // interrupted is the outcome of a run that loses its lock, which records nothing.
@@ -35,7 +41,7 @@ type world struct {
 	timetable, previous timetable // the deployed schedule, and the one before it
 	replicas            []*process
 	running             *run         // nil while the job's lock is free
-	outcome             keys.Outcome // the outcome of runs that end now
+	outcome             keys.Outcome // the outcome of runs that end now; empty for success
 
 	duties    []duty
 	counted   time.Time // ticks up to this time were added to duties
@@ -53,6 +59,7 @@ type process struct {
 	timetable timetable
 }
 
+// A run is a call of the job that is in progress.
 type run struct {
 	Decision
 	by    *process
@@ -70,20 +77,28 @@ type duty struct {
 func (w *world) start(s timetable) {
 	w.restart(s)
 	for range 1 + w.rand.IntN(3) {
-		own := w.upTo(s.delay)
-		w.replicas = append(w.replicas, &process{New(func(t time.Time) time.Time {
-			switch s.kind {
-			case "per process":
-				return s.base(t).Add(own)
-			case "per call":
-				return s.base(t).Add(w.upTo(s.delay))
-			}
-			return s.base(t).Add(s.delay)
-		}, w.now), s})
+		replica := New(w.newSchedule(s), w.now)
+		w.replicas = append(w.replicas, &process{Replica: replica, timetable: s})
 	}
+
 	w.healthy = w.now
 	if s != w.timetable || w.settled.Equal(forever) {
 		w.settled = w.now.Add(settleTime)
+	}
+}
+
+// newSchedule returns the function that gives one replica its ticks.
+func (w *world) newSchedule(s timetable) func(time.Time) time.Time {
+	ownDelay := w.upTo(s.delay)
+	return func(t time.Time) time.Time {
+		switch s.kind {
+		case perProcess:
+			return s.base(t).Add(ownDelay)
+		case perCall:
+			return s.base(t).Add(w.upTo(s.delay))
+		default:
+			return s.base(t).Add(s.delay)
+		}
 	}
 }
 
@@ -94,24 +109,40 @@ func (w *world) start(s timetable) {
 //   - They may skip a tick that passed while no replica of their schedule was up, or that is still
 //     being delayed.
 func (w *world) restart(s timetable) {
-	if w.timetable.period == 0 || s == w.timetable && w.now.After(w.settled) {
-		return
+	if w.timetable.period == 0 {
+		return // the first deploy
 	}
+	if s == w.timetable && w.now.After(w.settled) {
+		return // the record is from this schedule
+	}
+
 	record, _ := w.store.read()
 	last := s.base(w.now).Add(-s.period)
-	mistakable := s.kind == "per call" || record.Next.Before(last.Add(s.delay+s.period/2+s.delay))
-	if !record.Next.After(w.now) || mistakable {
+	passed := !record.Next.After(w.now)
+	nearLast := record.Next.Before(last.Add(s.delay + s.period/2 + s.delay))
+	mistakable := s.kind == perCall || nearLast
+	if passed || mistakable {
 		w.allow(record.Next)
 	}
-	if last.Add(s.delay).After(w.now) {
+
+	stillDelayed := last.Add(s.delay).After(w.now)
+	if stillDelayed {
 		w.allow(w.now)
 	}
+
 	unattended := w.now
 	if len(w.replicas) == 0 && !w.now.After(w.settled) {
 		unattended = w.stopped
 	}
+	w.excuse(func(d duty) bool { return !d.due.Before(unattended) })
+}
+
+// excuse makes the matching duties optional.
+func (w *world) excuse(matches func(duty) bool) {
 	for i, d := range w.duties {
-		w.duties[i].optional = d.optional || !d.due.Before(unattended)
+		if matches(d) {
+			w.duties[i].optional = true
+		}
 	}
 }
 
@@ -123,9 +154,14 @@ func (w *world) allow(tick time.Time) {
 // deadline returns when the run for d must start. With jitter on every call, a replica may wait for
 // another schedule's tick that is up to twice the jitter later.
 func (w *world) deadline(d duty) time.Time {
+	if d.of.kind != perCall {
+		return d.due
+	}
+
 	deadline := d.due
 	for _, other := range w.duties {
-		if d.of.kind == "per call" && other.of != d.of && other.due.After(deadline) && other.due.Sub(d.due) <= 2*d.of.delay {
+		mistakable := other.of != d.of && other.due.Sub(d.due) <= 2*d.of.delay
+		if mistakable && other.due.After(deadline) {
 			deadline = other.due
 		}
 	}
@@ -137,6 +173,7 @@ func (w *world) stop(s timetable) {
 	if w.running != nil && w.running.by.timetable == s {
 		w.running = nil
 	}
+
 	mixed := slices.ContainsFunc(w.replicas, func(p *process) bool { return p.timetable != s })
 	if len(w.replicas) > 0 && !mixed {
 		w.stopped = w.now
@@ -147,6 +184,7 @@ func (w *world) stop(s timetable) {
 	if mixed {
 		w.settled = w.now.Add(settleTime)
 	}
+
 	w.replicas = slices.DeleteFunc(w.replicas, func(p *process) bool { return p.timetable == s })
 }
 
@@ -154,27 +192,30 @@ func (w *world) stop(s timetable) {
 // time. Its ticks since then may be skipped, because it is no longer deployed.
 func (w *world) retire(s timetable, since time.Time) {
 	w.stop(s)
-	for i, d := range w.duties {
-		w.duties[i].optional = d.optional || d.of == s && !d.due.Before(since)
-	}
+	w.excuse(func(d duty) bool { return d.of == s && !d.due.Before(since) })
 }
 
 // change makes s the deployed schedule.
 func (w *world) change(s timetable) {
-	w.previous, w.timetable = w.timetable, s
+	w.previous = w.timetable
+	w.timetable = s
 }
 
 // advance lets the replicas work for a while.
 func (w *world) advance(d time.Duration) {
-	for end := w.now.Add(d); ; {
-		w.count()
+	end := w.now.Add(d)
+	for {
+		w.addDuties()
+		w.checkNoTickIsLost()
 		if !w.now.Before(end) {
 			return
 		}
+
 		w.finishRun()
 		wake := end
 		for _, i := range w.rand.Perm(len(w.replicas)) {
-			wake = earliest(wake, w.step(w.replicas[i]))
+			next := w.step(w.replicas[i])
+			wake = earliest(wake, next)
 		}
 		if w.running != nil {
 			wake = earliest(wake, w.running.began.Add(runTime))
@@ -185,23 +226,36 @@ func (w *world) advance(d time.Duration) {
 
 func earliest(times ...time.Time) time.Time { return slices.MinFunc(times, time.Time.Compare) }
 
-// count adds the ticks that have passed to the duties, and checks that none has been lost.
-func (w *world) count() {
+// addDuties adds the ticks that have passed to the duties.
+func (w *world) addDuties() {
 	timetables := []timetable{w.timetable}
 	for _, p := range w.replicas {
 		if !slices.Contains(timetables, p.timetable) {
 			timetables = append(timetables, p.timetable)
 		}
 	}
+
+	since := cmp.Or(w.counted, w.now)
 	for _, s := range timetables {
-		for b := s.base(cmp.Or(w.counted, w.now)); !b.After(w.now); b = s.base(b) {
-			w.duties = append(w.duties, duty{from: b, due: b.Add(s.delay), of: s})
+		for tick := s.base(since); !tick.After(w.now); tick = s.base(tick) {
+			w.duties = append(w.duties, duty{from: tick, due: tick.Add(s.delay), of: s})
 		}
 	}
 	w.counted = w.now
-	overdue := w.now.Add(-maxBackoff - 3*runTime)
+}
+
+// checkNoTickIsLost checks that healthy replicas cover each required tick in time.
+func (w *world) checkNoTickIsLost() {
+	if w.outcome != "" || len(w.replicas) == 0 {
+		return // no run can succeed
+	}
+	overdue := w.now.Add(-maxLateness)
+	if !w.healthy.Before(overdue) {
+		return // the replicas may still be catching up
+	}
+
 	for _, d := range w.duties {
-		if w.outcome == "" && len(w.replicas) > 0 && w.healthy.Before(overdue) && !d.optional && w.deadline(d).Before(overdue) {
+		if !d.optional && w.deadline(d).Before(overdue) {
 			w.fail("the tick %v was lost", d.from)
 		}
 	}
@@ -210,23 +264,28 @@ func (w *world) count() {
 // step lets a replica act as Schedule does, and returns when it wants to decide again.
 func (w *world) step(p *process) time.Time {
 	if w.running != nil && w.running.by == p {
-		return forever
+		return forever // it is busy with the run
 	}
-	switch d := w.store.decide(&p.Replica, w.now); {
-	case d.Action == Wait:
+
+	d := w.store.decide(&p.Replica, w.now)
+	if d.Action == Wait {
 		return earliest(d.Until, cmp.Or(p.reviewAt, forever))
-	case w.running != nil:
-		return forever
-	case d.Action == BackOff:
+	}
+	if w.running != nil {
+		return forever // another replica holds the job's lock
+	}
+
+	switch d.Action {
+	case BackOff:
 		return d.Until
-	case d.Action == Record:
+	case Record:
 		w.note("%v records %v as next", p.timetable.period, d.Update.Next)
 		w.write(p, d.Update)
 		p.Replica = p.Recorded(d.Update)
-	case d.Action == Run:
+	case Run:
 		w.note("%v runs %v", p.timetable.period, d.Tick)
 		w.justify(d.Tick)
-		w.running = &run{d, p, w.now}
+		w.running = &run{Decision: d, by: p, began: w.now}
 	default:
 		w.fail("unexpected decision %+v", d)
 	}
@@ -237,8 +296,12 @@ func (w *world) step(p *process) time.Time {
 // its own with different jitter, if it draws jitter on every call or started after its own tick.
 func (w *world) write(by *process, u keys.Update) {
 	w.store.write(u)
+
 	for _, p := range w.replicas {
-		if p.timetable != by.timetable && (p.timetable.kind == "per call" || !p.next(u.Tick).After(p.started)) {
+		if p.timetable == by.timetable {
+			continue
+		}
+		if p.timetable.kind == perCall || !p.next(u.Tick).After(p.started) {
 			w.allow(u.Next)
 		}
 	}
@@ -258,29 +321,48 @@ func (w *world) justify(tick time.Time) {
 
 // finishRun ends the current run if its time is up.
 func (w *world) finishRun() {
-	r, outcome := w.running, cmp.Or(w.outcome, keys.Succeeded)
+	r := w.running
 	if r == nil || w.now.Before(r.began.Add(runTime)) {
 		return
 	}
+
+	outcome := cmp.Or(w.outcome, keys.Succeeded)
 	w.note("the run ends: %s", outcome)
-	if w.running = nil; outcome == interrupted {
+	w.running = nil
+	if outcome == interrupted {
 		return
 	}
+
 	w.runs++
 	var update keys.Update
 	r.by.Replica, update = r.by.Finish(r.Decision, outcome, r.began, w.now, "v")
 	w.write(r.by, update)
+
 	if outcome != keys.Failed {
-		w.completed = r.Tick
-		w.duties = slices.DeleteFunc(w.duties, func(d duty) bool { return !d.from.After(r.Tick) })
-		for i, d := range w.duties { // a run also covers ticks that it may have drawn differently
-			w.duties[i].optional = d.optional || !d.due.After(r.began)
-		}
+		w.complete(r)
 	}
 	if outcome == keys.Succeeded {
 		w.succeeded = r.Tick
 	}
-	if record, _ := w.store.read(); !record.Success.Tick.Equal(w.succeeded) || record.FailingSince.IsZero() != (outcome == keys.Succeeded) {
+	w.checkRecord(outcome)
+}
+
+// complete removes the duties that a run has covered.
+func (w *world) complete(r *run) {
+	w.completed = r.Tick
+	w.duties = slices.DeleteFunc(w.duties, func(d duty) bool { return !d.from.After(r.Tick) })
+
+	// A run also covers ticks that it may have drawn differently.
+	w.excuse(func(d duty) bool { return !d.due.After(r.began) })
+}
+
+// checkRecord checks that the record has the latest success, and that it shows the job as failing
+// if and only if the last run didn't succeed.
+func (w *world) checkRecord(last keys.Outcome) {
+	record, _ := w.store.read()
+	failing := last != keys.Succeeded
+	recordedAsFailing := !record.FailingSince.IsZero()
+	if !record.Success.Tick.Equal(w.succeeded) || recordedAsFailing != failing {
 		w.fail("the record is %+v", record)
 	}
 }
@@ -292,5 +374,7 @@ func (w *world) note(format string, args ...any) {
 func (w *world) fail(format string, args ...any) {
 	w.Helper()
 	w.note(format, args...)
-	w.Fatal("\n" + strings.Join(w.log[max(0, len(w.log)-30):], "\n"))
+
+	first := max(0, len(w.log)-shownEvents)
+	w.Fatal("\n" + strings.Join(w.log[first:], "\n"))
 }
