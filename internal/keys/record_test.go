@@ -22,8 +22,9 @@ func (h *history) write(u Update, n int) {
 	h.revision++
 	for _, op := range u.Puts("job", n) {
 		put := op.GetRequestPut()
-		created := cmp.Or(OrZero(h.kvs[string(put.Key)]).CreateRevision, h.revision)
-		h.kvs[string(put.Key)] = &mvccpb.KeyValue{Value: put.Value, CreateRevision: created, ModRevision: h.revision}
+		key := string(put.Key)
+		created := cmp.Or(OrZero(h.kvs[key]).CreateRevision, h.revision)
+		h.kvs[key] = &mvccpb.KeyValue{Value: put.Value, CreateRevision: created, ModRevision: h.revision}
 	}
 }
 
@@ -32,27 +33,41 @@ func (h *history) read() Record {
 	return r
 }
 
+// runOn returns a successful run, the given number of days after monday.
 func runOn(day int) Success {
 	tick := monday.AddDate(0, 0, day)
 	return Success{Tick: tick, Began: tick.Add(time.Second), Ended: tick.Add(time.Hour), Value: "web 1"}
 }
 
-func failureOn(day int, outcome Outcome) Attempt {
-	return Attempt{runOn(day).Tick, runOn(day).Ended, outcome}
+// attemptOn is like runOn, but returns an attempt with any outcome.
+func attemptOn(day int, outcome Outcome) Attempt {
+	run := runOn(day)
+	return Attempt{Tick: run.Tick, Ended: run.Ended, Outcome: outcome}
 }
 
 func TestRecord_KeepsTheLastSuccess(t *testing.T) {
 	h := history{kvs: map[string]*mvccpb.KeyValue{}}
 	require.False(t, h.read().Exists())
+
 	h.write(h.read().Succeed(runOn(0), runOn(1).Tick), RecordKeys)
-	h.write(h.read().Fail(failureOn(1, Failed)).BackOff(), RecordKeys)
-	h.write(h.read().Fail(failureOn(2, Panicked)).Skip(runOn(3).Tick), RecordKeys)
+	h.write(h.read().Fail(attemptOn(1, Failed)).BackOff(), RecordKeys)
+	h.write(h.read().Fail(attemptOn(2, Panicked)).Skip(runOn(3).Tick), RecordKeys)
 	require.Equal(t, Record{
-		Tick: runOn(2).Tick, Success: runOn(0), Attempt: failureOn(2, Panicked), FailingSince: runOn(1).Ended, Next: runOn(3).Tick,
+		Tick:         runOn(2).Tick,
+		Success:      runOn(0),
+		Attempt:      attemptOn(2, Panicked),
+		FailingSince: runOn(1).Ended,
+		Next:         runOn(3).Tick,
 	}, h.read())
 
-	h.write(h.read().Succeed(runOn(3), monday.AddDate(1e6, 0, 0)), RecordKeys)
-	require.Equal(t, Record{Tick: runOn(3).Tick, Success: runOn(3), Attempt: failureOn(3, Succeeded), Next: lastTime}, h.read())
+	farFuture := monday.AddDate(1e6, 0, 0)
+	h.write(h.read().Succeed(runOn(3), farFuture), RecordKeys)
+	require.Equal(t, Record{
+		Tick:    runOn(3).Tick,
+		Success: runOn(3),
+		Attempt: attemptOn(3, Succeeded),
+		Next:    lastTime,
+	}, h.read())
 }
 
 // After a write by a client that doesn't maintain the status key, the stale status is ignored.
@@ -80,7 +95,8 @@ func TestRecord_Stale(t *testing.T) {
 	} {
 		h := history{kvs: map[string]*mvccpb.KeyValue{}}
 		h.write(h.read().Succeed(runOn(0), runOn(1).Tick), RecordKeys)
-		h.write(h.read().Fail(failureOn(1, Panicked)).Skip(runOn(2).Tick), RecordKeys)
+		h.write(h.read().Fail(attemptOn(1, Panicked)).Skip(runOn(2).Tick), RecordKeys)
+
 		c.change(&h)
 		require.Equal(t, c.want, h.read(), name)
 	}
@@ -96,12 +112,14 @@ func FuzzParseRecord(f *testing.F) {
 	} {
 		f.Add([]byte(FormatRun(monday, monday, "v")), []byte(status))
 	}
+
 	f.Fuzz(func(t *testing.T, run, status []byte) {
 		tick := &mvccpb.KeyValue{Value: []byte(FormatTick(monday))}
 		r, ok := ParseRecord(tick, &mvccpb.KeyValue{Value: run}, &mvccpb.KeyValue{Value: status})
 		require.True(t, ok)
 		require.True(t, r.Tick.Equal(monday))
-		failed := r.Fail(failureOn(1, Failed))
+
+		failed := r.Fail(attemptOn(1, Failed))
 		again, _ := ParseRecord(tick, nil, &mvccpb.KeyValue{Value: []byte(failed.format())})
 		require.Equal(t, failed.Attempt, again.Attempt)
 	})
