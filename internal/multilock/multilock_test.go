@@ -12,13 +12,14 @@ import (
 // A table is a fake set of locks, some of which other clients hold. Those clients release a lock as
 // soon as Wait is called for it.
 type table struct {
-	t         *testing.T
+	t *testing.T
+
 	mu        sync.Mutex // guards the fields below
 	contended map[int]bool
 	ours      map[int]bool
-	fails     int // Wait returns an error for this lock
-	waits     []int
-	tries     int
+	fails     int   // Wait returns an error for this lock; -1 for none
+	waits     []int // the arguments of Wait, in order
+	tries     int   // calls to Try
 }
 
 var errTest = errors.New("test")
@@ -26,11 +27,13 @@ var errTest = errors.New("test")
 func (l *table) Wait(i int) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	require.Len(l.t, l.ours, i, "Wait should be called with exactly the earlier locks held")
 	l.waits = append(l.waits, i)
 	if i == l.fails {
 		return errTest
 	}
+
 	delete(l.contended, i)
 	l.ours[i] = true
 	return nil
@@ -39,16 +42,19 @@ func (l *table) Wait(i int) error {
 func (l *table) Try(i int) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	l.tries++
-	if !l.contended[i] {
-		l.ours[i] = true
+	if l.contended[i] {
+		return false
 	}
-	return !l.contended[i]
+	l.ours[i] = true
+	return true
 }
 
 func (l *table) Release(i int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	require.True(l.t, l.ours[i])
 	delete(l.ours, i)
 }
@@ -64,7 +70,7 @@ func TestAcquire_Free(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, 500, held)
 	require.Len(t, l.ours, 500)
-	require.Equal(t, []int{0, 257}, l.waits)
+	require.Equal(t, []int{0, 257}, l.waits) // a full batch of tries lies between them
 	require.Equal(t, 498, l.tries)
 }
 
@@ -73,7 +79,8 @@ func TestAcquire_Free(t *testing.T) {
 func TestAcquire_SomeAreContended(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 1000 {
-		l, n := newTable(t), 1+random.IntN(40)
+		l := newTable(t)
+		n := 1 + random.IntN(40)
 		for range random.IntN(n + 1) {
 			l.contended[random.IntN(n)] = true
 		}
@@ -81,7 +88,9 @@ func TestAcquire_SomeAreContended(t *testing.T) {
 			l.fails = random.IntN(n)
 			l.contended[l.fails] = true // keeps Try from acquiring it
 		}
+
 		held, err := Acquire(n, l)
+
 		if l.fails >= 0 {
 			require.Equal(t, errTest, err)
 			require.Equal(t, l.fails, held)
