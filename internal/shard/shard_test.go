@@ -36,6 +36,7 @@ func view(replicas []keys.Replica, locked, workers []int) View {
 	return v
 }
 
+// acquiring returns v with a lock request in flight.
 func acquiring(v View) View {
 	v.Acquiring = true
 	return v
@@ -44,15 +45,22 @@ func acquiring(v View) View {
 // Each case follows one replica through a series of decisions. The times are literals, so that
 // changing a delay that other versions rely on fails the test.
 func TestDecide(t *testing.T) {
-	const s, ttl = time.Second, 15 * time.Second
-	idle, wait := Decision{}, Decision{Recheck: true}
+	const (
+		s   = time.Second
+		ttl = 15 * time.Second
+	)
+
+	idle := Decision{}
+	wait := Decision{Recheck: true}
 	start := func(partitions ...int) Decision { return Decision{Start: partitions, Recheck: true} }
 	stop := func(partitions ...int) Decision { return Decision{Stop: partitions} }
+
 	type step struct {
 		at   time.Duration // since the replica joined
 		view View
 		want Decision
 	}
+
 	four := group(16, 16, 16, 16)
 	shrinking := group(16, 16, 12, 12) // halfway through a deploy from 16 to 12 partitions
 
@@ -179,10 +187,12 @@ func TestDecide(t *testing.T) {
 		t.Run(test.name, func(t *testing.T) {
 			began := time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
 			b := New(began, test.joined, test.partitions, ttl)
+
 			for _, step := range test.steps {
 				workers := slices.Clone(step.view.Workers)
 				var got Decision
 				b, got = b.Decide(began.Add(step.at), step.view)
+
 				require.Equal(t, step.want, got, "at %v", step.at)
 				require.Equal(t, workers, step.view.Workers, "Decide modified its input")
 			}
