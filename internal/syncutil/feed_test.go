@@ -11,27 +11,32 @@ import (
 // Add never blocks. Values arrive in order, and each one reports how many were dropped before it.
 func TestFeed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		unblock, next, total := make(chan struct{}), 0, 0
+		unblock := make(chan struct{})
+		next := 0 // the value that follows the last one received
+		dropped := 0
 		f := NewFeed(t.Context(), func(v, missed int) {
 			<-unblock
-			total += missed
+			dropped += missed
 			require.Equal(t, next+missed, v)
 			next = v + 1
 		})
+
 		f.Add(0)
 		synctest.Wait() // the callback is now blocked on 0
 		for v := range maxPending + 5 {
 			f.Add(v + 1)
 		}
 		require.EqualValues(t, 5, f.Missed())
+
 		close(unblock)
 		synctest.Wait()
 		require.Equal(t, maxPending+1, next)
+
 		f.Add(maxPending + 6)
 		f.Add(maxPending + 7)
 		synctest.Wait()
 		require.Equal(t, maxPending+8, next)
-		require.Equal(t, 5, total)
+		require.Equal(t, 5, dropped)
 	})
 }
 
@@ -44,11 +49,13 @@ func TestWithFeeds(t *testing.T) {
 			time.Sleep(time.Second)
 			passed++
 		})
+
 		for v := range 5 {
 			f.Add(v)
 		}
 		tasks.Wait()
 		require.Equal(t, 5, passed)
+
 		f.Add(5)
 		synctest.Wait()
 		require.Equal(t, 5, passed)

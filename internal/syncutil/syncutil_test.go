@@ -25,6 +25,7 @@ func TestGroup_StartsNothingAfterWait(t *testing.T) {
 				})
 			})
 		}
+
 		g.Wait()
 		waited.Store(true)
 		callers.Wait()
@@ -35,14 +36,17 @@ func TestForEach_CallsForEveryItemWithinTheLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var running, called atomic.Int64
 		start := time.Now()
+
 		ForEach(make([]struct{}, 10), 3, func(struct{}) {
-			if running.Add(1) > 3 {
+			concurrent := running.Add(1)
+			if concurrent > 3 {
 				t.Error("more concurrent calls than the limit")
 			}
 			time.Sleep(time.Second)
 			running.Add(-1)
 			called.Add(1)
 		})
+
 		require.EqualValues(t, 10, called.Load())
 		require.Equal(t, 4*time.Second, time.Since(start))
 	})
