@@ -25,10 +25,12 @@ func BenchmarkManyNames(b *testing.B) {
 			server := lockertest.NewServer(b)
 			holder := server.NewClient()
 			followAll(b, server.NewClient(), names)
+
 			for b.Loop() {
 				err := holder.DoAll(b.Context(), names, "1", func(context.Context, []int64) error { return nil })
 				require.NoError(b, err)
 			}
+
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n), "ns/name")
 		})
 	}
@@ -38,12 +40,17 @@ func BenchmarkManyNames(b *testing.B) {
 func followAll(b *testing.B, client locker.Client, names []string) {
 	var starting, following sync.WaitGroup
 	b.Cleanup(following.Wait)
+
 	starting.Add(len(names))
 	for _, name := range names {
 		following.Go(func() {
 			started := sync.OnceFunc(starting.Done)
 			defer started()
-			err := client.Follow(b.Context(), name, func(locker.Holder) error { started(); return nil })
+
+			err := client.Follow(b.Context(), name, func(locker.Holder) error {
+				started()
+				return nil
+			})
 			if b.Context().Err() == nil {
 				b.Error(err)
 			}

@@ -42,6 +42,7 @@ func TestFreeze(t *testing.T) {
 		<-lock.Done
 		require.ErrorIs(t, lock.Cause(), locker.ErrLost)
 		require.Less(t, time.Since(start), lockertest.TTL)
+
 		time.Sleep(time.Minute)
 		server.Thaw()
 		next := server.NewClient().LockWait(t.Context(), "a", "2", nil)
@@ -59,6 +60,7 @@ func TestRestart(t *testing.T) {
 		dead, err := locker.NewFromClient(t.Context(), etcd, int64(lockertest.TTL/time.Second))
 		require.NoError(t, err)
 		defer dead.Close()
+
 		survivor := server.NewClient()
 		require.NoError(t, dead.Lock("a", "1", nil).Err)
 		held := survivor.Lock("b", "1", nil)
@@ -69,6 +71,7 @@ func TestRestart(t *testing.T) {
 		time.Sleep(lockertest.TTL / 2)
 		server.Restart()
 		restarted := time.Now()
+
 		require.NoError(t, survivor.LockWait(t.Context(), "a", "2", nil).Err)
 		require.GreaterOrEqual(t, time.Since(restarted), lockertest.TTL)
 		require.True(t, held.Held(), "a live holder must keep its lock")
@@ -82,13 +85,17 @@ func TestLoggingToTheTest(t *testing.T) {
 	var written strings.Builder
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		c := server.NewClient(locker.WithObserver(func(e locker.Event) {
+		observer := func(e locker.Event) {
 			time.Sleep(time.Second)
 			t.Log(e.Name, e.Kind)
 			fmt.Fprintln(&written, e.Name, e.Kind)
-		}), locker.WithLogger(slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelDebug}))))
+		}
+		logger := slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelDebug}))
+
+		c := server.NewClient(locker.WithObserver(observer), locker.WithLogger(logger))
 		require.NoError(t, c.Lock("a", "1", nil).Err)
 	})
+
 	require.Equal(t, "a acquired\na released\n", written.String())
 }
 
@@ -105,9 +112,11 @@ func TestOperatorFreesALock(t *testing.T) {
 				lock := server.NewClient(locker.WithPrefix("prefix/")).Lock("a", "1", nil)
 				require.NoError(t, lock.Err)
 				time.Sleep(lockertest.TTL)
+
 				start := time.Now()
 				free(server)
 				<-lock.Done
+
 				require.ErrorIs(t, lock.Cause(), locker.ErrLost)
 				require.Less(t, time.Since(start), time.Second)
 			})
@@ -119,12 +128,14 @@ func TestEtcd(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
-		lock, etcd := server.NewClient().Lock("a", "1", nil), server.Etcd()
+		lock := server.NewClient().Lock("a", "1", nil)
+		etcd := server.Etcd()
 		write := func(value string) bool {
 			resp, err := etcd.Txn(t.Context()).If(lock.Guard()).Then(clientv3.OpPut("data", value)).Commit()
 			require.NoError(t, err)
 			return resp.Succeeded
 		}
+
 		require.True(t, write("1"))
 		require.NoError(t, lock.Unlock())
 		require.False(t, write("2"))
@@ -138,9 +149,12 @@ func TestEtcd_Watch(t *testing.T) {
 		etcd := lockertest.NewServer(t).Etcd()
 		changes := etcd.Watch(t.Context(), "orders/7")
 		time.Sleep(time.Second)
+
 		_, err := etcd.Put(t.Context(), "orders/7", "paid")
 		require.NoError(t, err)
-		require.Equal(t, "paid", string((<-changes).Events[0].Kv.Value))
+
+		change := <-changes
+		require.Equal(t, "paid", string(change.Events[0].Kv.Value))
 	})
 }
 
@@ -149,6 +163,7 @@ func TestRealTime(t *testing.T) {
 	client := lockertest.New(t)
 	lock := client.Lock("a", "1", nil)
 	require.NoError(t, lock.Err)
+
 	other := lockertest.New(t).Lock("a", "2", nil)
 	require.NoError(t, other.Err, "each server has its own locks")
 	require.NoError(t, lock.Unlock())
@@ -190,19 +205,30 @@ func TestServerOutsideTheBubble(t *testing.T) {
 	require.Contains(t, f.message, "same bubble")
 }
 
+// configFor returns the configuration of a client that logs in as the user.
+func configFor(server *lockertest.Server, user, password string) clientv3.Config {
+	config := server.Config()
+	config.Username, config.Password = user, password
+	return config
+}
+
 // addUsers adds root and a user "shop" with no permissions, and enables authentication. It returns
 // an etcd client that is logged in as root.
 func addUsers(t *testing.T, server *lockertest.Server) *clientv3.Client {
 	t.Helper()
-	etcd, ctx := server.Etcd(), t.Context()
-	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
+	etcd := server.Etcd()
+	ctx := t.Context()
+	must := func(_ any, err error) {
+		t.Helper()
+		require.NoError(t, err)
+	}
+
 	must(etcd.UserAdd(ctx, "root", "secret"))
 	must(etcd.UserGrantRole(ctx, "root", "root"))
 	must(etcd.UserAdd(ctx, "shop", "secret"))
 	must(etcd.AuthEnable(ctx))
-	config := server.Config()
-	config.Username, config.Password = "root", "secret"
-	admin, err := clientv3.New(config)
+
+	admin, err := clientv3.New(configFor(server, "root", "secret"))
 	require.NoError(t, err)
 	t.Cleanup(func() { admin.Close() })
 	return admin
@@ -213,11 +239,10 @@ func TestUserWithoutPermissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		addUsers(t, server)
-		config := server.Config()
-		config.Username, config.Password = "shop", "secret"
-		client, err := locker.NewFromConfig(t.Context(), config, 15)
+		client, err := locker.NewFromConfig(t.Context(), configFor(server, "shop", "secret"), 15)
 		require.NoError(t, err)
 		defer client.Close()
+
 		require.ErrorIs(t, client.Lock("a", "1", nil).Err, rpctypes.ErrPermissionDenied)
 	})
 }
@@ -227,14 +252,14 @@ func TestUserWithoutPermissions(t *testing.T) {
 func TestNewPassword(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		server, ctx := lockertest.NewServer(t), t.Context()
+		server := lockertest.NewServer(t)
+		ctx := t.Context()
 		admin := addUsers(t, server)
 		_, err := admin.UserGrantRole(ctx, "shop", "root")
 		require.NoError(t, err)
+
 		connect := func(password string) (locker.Client, error) {
-			config := server.Config()
-			config.Username, config.Password = "shop", password
-			return locker.NewFromConfig(ctx, config, 15)
+			return locker.NewFromConfig(ctx, configFor(server, "shop", password), 15)
 		}
 		loses := func(password string, change func() error) {
 			client, err := connect(password)
@@ -242,16 +267,25 @@ func TestNewPassword(t *testing.T) {
 			defer client.Close()
 			lock := client.LockWait(ctx, "a", "1", nil)
 			require.NoError(t, lock.Err)
+
 			require.NoError(t, change())
 			changed := time.Now()
 			<-lock.Done
 			require.ErrorIs(t, lock.Cause(), locker.ErrLost)
 			require.Less(t, time.Since(changed), lockertest.TTL)
+
 			_, err = connect(password)
 			require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
 		}
-		loses("secret", func() error { _, err := admin.UserChangePassword(ctx, "shop", "new"); return err })
-		loses("new", func() error { _, err := admin.UserDelete(ctx, "shop"); return err })
+
+		loses("secret", func() error {
+			_, err := admin.UserChangePassword(ctx, "shop", "new")
+			return err
+		})
+		loses("new", func() error {
+			_, err := admin.UserDelete(ctx, "shop")
+			return err
+		})
 	})
 }
 
@@ -270,15 +304,19 @@ func TestDetachedLocks(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				server, ctx := lockertest.NewServer(t), t.Context()
+				server := lockertest.NewServer(t)
+				ctx := t.Context()
 				first := server.NewClient()
 				token, err := first.TryLock(ctx, "a", "1").Detach(ctx, time.Hour)
 				require.NoError(t, err)
 				require.NoError(t, first.Close())
+
 				time.Sleep(40 * time.Minute)
 				test.fault(server)
 				second := server.NewClient()
-				require.Equal(t, test.early, second.Inspect("a").Msg == locker.Success)
+				free := second.Inspect("a").Msg == locker.Success
+				require.Equal(t, test.early, free)
+
 				time.Sleep(40 * time.Minute)
 				_, err = second.Extend(ctx, "a", token)
 				require.ErrorIs(t, err, test.err)

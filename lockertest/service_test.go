@@ -41,6 +41,7 @@ func TestShop_LockIsLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		server := lockertest.NewServer(t)
 		s := shop{server.NewClient(), "a"}
+
 		err := s.ship(t.Context(), "7", func(ctx context.Context) error {
 			server.Freeze() // etcd fails in the middle of the work
 			<-ctx.Done()
@@ -65,11 +66,13 @@ func TestShop_TwoReplicas(t *testing.T) {
 			packing--
 			return nil
 		}
+
 		shipped := make(chan error)
 		for _, replica := range []string{"a", "b"} {
 			s := shop{server.NewClient(), replica}
 			go func() { shipped <- s.ship(t.Context(), "7", pack) }()
 		}
+
 		for range 2 {
 			if err := <-shipped; err != nil {
 				t.Error(err)
@@ -87,11 +90,13 @@ func TestShop_ReplicaDies(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer dead.Close()
+
 		dead.Lock("orders/7", "a", nil)
 		etcd.Close()
 
 		died := time.Now()
-		err = shop{server.NewClient(), "b"}.ship(t.Context(), "7", func(context.Context) error { return nil })
+		survivor := shop{server.NewClient(), "b"}
+		err = survivor.ship(t.Context(), "7", func(context.Context) error { return nil })
 		if waited := time.Since(died); err != nil || waited < 10*time.Second || waited > 16*time.Second {
 			t.Error("want the lock to be freed after about one TTL, got:", waited, err)
 		}
@@ -107,6 +112,7 @@ func TestShop_LeaderIsReplaced(t *testing.T) {
 			go s.remind(t.Context(), func(replica string) { reminders <- replica })
 		}
 		first := <-reminders
+
 		server.Delete("reminders") // an operator force-releases the leader's lock
 		if second := <-reminders; second == first {
 			t.Error("the leader is still", first)
