@@ -31,10 +31,12 @@ func TestMain(m *testing.M) {
 	if err != nil {
 		log.Fatal(err)
 	}
+
 	cluster := memetcd.New(memetcd.Config{})
 	defer cluster.Close()
 	stop := cluster.Leader().Serve(listener)
 	defer stop()
+
 	os.Setenv("LOCKER_ENDPOINTS", listener.Addr().String())
 	m.Run()
 }
@@ -77,31 +79,36 @@ func ExampleNew() {
 }
 
 func scrape(registry *prometheus.Registry) string {
+	handler := promhttp.HandlerFor(registry, promhttp.HandlerOpts{})
 	resp := httptest.NewRecorder()
-	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(resp, httptest.NewRequest(http.MethodGet, "/metrics", nil))
+	handler.ServeHTTP(resp, httptest.NewRequest(http.MethodGet, "/metrics", nil))
 	return resp.Body.String()
 }
 
 // One registry can hold the metrics of two clients.
 func TestCollector(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, registry := lockertest.NewServer(t), prometheus.NewPedanticRegistry()
+		server := lockertest.NewServer(t)
+		registry := prometheus.NewPedanticRegistry()
 		clients := map[string]locker.Client{}
 		for _, name := range []string{"shop", "billing"} {
 			metrics := lockerprometheus.New(name, kindOf)
 			clients[name] = server.NewClient(locker.WithObserver(metrics.Observe))
 			registry.MustRegister(metrics.Collector(clients[name]))
 		}
+
 		held := clients["billing"].Lock("orders/7", "v", nil)
 		released := make(chan error)
 		go func() {
 			time.Sleep(10 * time.Second)
 			released <- held.Unlock()
 		}()
+
 		require.Equal(t, locker.Fail, clients["shop"].Lock("orders/7", "v", nil).Msg)
 		require.NoError(t, clients["shop"].LockWait(t.Context(), "orders/7", "v", nil).Err)
 		require.NoError(t, <-released)
 		synctest.Wait()
+
 		text := scrape(registry)
 		for _, line := range []string{
 			`locker_healthy{client="shop"} 1`,
@@ -157,9 +164,14 @@ func ExampleMetrics_Collector() {
 // A registry accepts a new client's collector once the old one has been unregistered.
 func TestCollector_OfANewClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, registry := lockertest.NewServer(t), prometheus.NewPedanticRegistry()
+		server := lockertest.NewServer(t)
+		registry := prometheus.NewPedanticRegistry()
+
 		var last prometheus.Collector
-		for i, metrics := range []*lockerprometheus.Metrics{lockerprometheus.New("shop", kindOf), lockerprometheus.New("shop", kindOf)} {
+		for i, metrics := range []*lockerprometheus.Metrics{
+			lockerprometheus.New("shop", kindOf),
+			lockerprometheus.New("shop", kindOf),
+		} {
 			client := server.NewClient(locker.WithObserver(metrics.Observe))
 			if i > 0 {
 				require.Error(t, registry.Register(metrics.Collector(client)))
@@ -167,9 +179,11 @@ func TestCollector_OfANewClient(t *testing.T) {
 			}
 			last = metrics.Collector(client)
 			require.NoError(t, registry.Register(last))
-			require.NoError(t, client.Lock(strings.Repeat("a", i+1), "v", nil).Err)
+
+			name := strings.Repeat("a", i+1)
+			require.NoError(t, client.Lock(name, "v", nil).Err)
 			synctest.Wait()
-			require.Contains(t, scrape(registry), `lock="`+strings.Repeat("a", i+1)+`"} 1`)
+			require.Contains(t, scrape(registry), `lock="`+name+`"} 1`)
 		}
 	})
 }
@@ -180,6 +194,7 @@ func TestNew_WithoutLabels(t *testing.T) {
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(metrics.Collector(locker.Client{}))
 	require.Contains(t, scrape(registry), `locker_events_total{client="shop",event="lost",lock=""} 0`)
+
 	metrics.Observe(locker.Event{Kind: locker.Acquired, Name: "orders/7"})
 	require.Contains(t, scrape(registry), `locker_wait_seconds_count{client="shop",lock=""} 1`)
 }
@@ -192,10 +207,12 @@ func TestObserve_AnyName(t *testing.T) {
 		client := lockertest.NewServer(t).NewClient(locker.WithObserver(metrics.Observe))
 		registry := prometheus.NewPedanticRegistry()
 		registry.MustRegister(metrics.Collector(client))
+
 		for _, name := range []string{"caf\xe9", "caf\xe8", "caf\uFFFD", "café", "a\x00\n\"b\\"} {
 			require.NoError(t, client.Lock(name, "v", nil).Err)
 		}
 		synctest.Wait()
+
 		text := scrape(registry)
 		for _, label := range []string{`\"caf\\xe9\"`, `\"caf\\xe8\"`, "caf\uFFFD", "café", "a\x00" + `\n\"b\\`} {
 			require.Contains(t, text, `locker_wait_seconds_count{client="\"shop \\xff\"",lock="`+label+"\"} 1\n")
@@ -210,6 +227,7 @@ func exported(t *testing.T) (names []string, text string) {
 	metrics.Observe(locker.Event{Kind: locker.Released})
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(metrics.Collector(locker.Client{}))
+
 	families, err := registry.Gather()
 	require.NoError(t, err)
 	for _, family := range families {
@@ -226,6 +244,7 @@ func TestDashboard(t *testing.T) {
 	for _, name := range regexp.MustCompile(`locker_[a-z_]+`).FindAllString(string(dashboard), -1) {
 		shown[strings.TrimSuffix(name, "_bucket")] = true
 	}
+
 	names, _ := exported(t)
 	require.Len(t, shown, len(names))
 	for _, name := range names {
@@ -239,15 +258,18 @@ func TestAlerts(t *testing.T) {
 	alerts, err := os.ReadFile("alerts.yml")
 	require.NoError(t, err)
 	names, text := exported(t)
+
 	used := regexp.MustCompile(`(locker_[a-z_]+)(?:{(.*?)})?`).FindAllStringSubmatch(string(alerts), -1)
 	require.NotEmpty(t, used)
-	for _, metric := range used {
-		require.Contains(t, names, metric[1])
-		require.Regexp(t, "(?m)^"+metric[1]+`\{.*`+metric[2], text)
+	for _, match := range used {
+		name, labels := match[1], match[2]
+		require.Contains(t, names, name)
+		require.Regexp(t, "(?m)^"+name+`\{.*`+labels, text)
 	}
-	for _, label := range regexp.MustCompile(`\$labels\.([a-z]+)`).FindAllStringSubmatch(string(alerts), -1) {
-		if label[1] != "instance" { // Prometheus adds it
-			require.Contains(t, text, label[1]+`="`)
+
+	for _, match := range regexp.MustCompile(`\$labels\.([a-z]+)`).FindAllStringSubmatch(string(alerts), -1) {
+		if label := match[1]; label != "instance" { // Prometheus adds it
+			require.Contains(t, text, label+`="`)
 		}
 	}
 }
