@@ -40,13 +40,21 @@ type fleet struct {
 	leader    string            // according to the events so far
 }
 
+// start starts a replica, which is killed when the test ends.
 func (f *fleet) start(replica string) *exec.Cmd {
 	f.Helper()
-	cmd := exec.Command(os.Args[0], "-etcd", f.etcd, "-listen", "127.0.0.1:0", "-replica", replica, "-schedule", "@every 1s", "-ttl", "5")
+	cmd := exec.Command(os.Args[0],
+		"-etcd", f.etcd,
+		"-listen", "127.0.0.1:0",
+		"-replica", replica,
+		"-schedule", "@every 1s",
+		"-ttl", "5",
+	)
 	cmd.Env = append(os.Environ(), asService+"=1")
 	cmd.Stderr = os.Stderr
 	log, stdout := io.Pipe()
 	cmd.Stdout = stdout
+
 	if err := cmd.Start(); err != nil {
 		f.Fatal(err)
 	}
@@ -54,41 +62,63 @@ func (f *fleet) start(replica string) *exec.Cmd {
 		cmd.Process.Kill()
 		log.Close()
 	})
-	go func() {
-		for lines := json.NewDecoder(log); ; {
-			var e event
-			if lines.Decode(&e) != nil {
-				return
-			}
-			f.events <- e
-		}
-	}()
+
+	go f.readEvents(log)
 	return cmd
+}
+
+// readEvents forwards the lines of a replica's log until the log is closed.
+func (f *fleet) readEvents(log io.Reader) {
+	lines := json.NewDecoder(log)
+	for {
+		var e event
+		if err := lines.Decode(&e); err != nil {
+			return
+		}
+		f.events <- e
+	}
+}
+
+// stop shuts a replica down gracefully, and checks its exit status.
+func (f *fleet) stop(replica string, cmd *exec.Cmd) {
+	f.Helper()
+	cmd.Process.Signal(syscall.SIGTERM)
+	if err := cmd.Wait(); err != nil {
+		f.Errorf("%s: %v", replica, err)
+	}
 }
 
 // await returns the next event that has the message msg and satisfies ok. It fails the test if two
 // replicas generate the same report.
 func (f *fleet) await(msg string, ok func(event) bool) event {
 	f.Helper()
-	for timeout := time.After(time.Minute); ; {
+	timeout := time.After(time.Minute)
+	for {
 		select {
 		case e := <-f.events:
-			f.Log(e)
-			if e.Msg == "report generated" {
-				if other := f.generated[e.Tick]; other != "" {
-					f.Errorf("%s and %s both generated the report for %s", other, e.Replica, e.Tick)
-				}
-				f.generated[e.Tick] = e.Replica
-			}
-			if e.Msg == "elected leader" {
-				f.leader = e.Replica
-			}
+			f.record(e)
 			if e.Msg == msg && ok(e) {
 				return e
 			}
 		case <-timeout:
 			f.Fatalf("no replica logged %q", msg)
 		}
+	}
+}
+
+// record keeps track of the leader and of who generated each report.
+func (f *fleet) record(e event) {
+	f.Helper()
+	f.Log(e)
+
+	switch e.Msg {
+	case "report generated":
+		if other := f.generated[e.Tick]; other != "" {
+			f.Errorf("%s and %s both generated the report for %s", other, e.Replica, e.Tick)
+		}
+		f.generated[e.Tick] = e.Replica
+	case "elected leader":
+		f.leader = e.Replica
 	}
 }
 
@@ -109,8 +139,15 @@ func TestFleet(t *testing.T) {
 	}
 	cluster := memetcd.New(memetcd.Config{})
 	defer cluster.Close()
-	defer cluster.Leader().Serve(listener)()
-	f := &fleet{T: t, etcd: listener.Addr().String(), events: make(chan event, 1000), generated: map[string]string{}}
+	stopServing := cluster.Leader().Serve(listener)
+	defer stopServing()
+
+	f := &fleet{
+		T:         t,
+		etcd:      listener.Addr().String(),
+		events:    make(chan event, 1000),
+		generated: map[string]string{},
+	}
 	replicas := map[string]*exec.Cmd{}
 	for _, name := range []string{"a", "b", "c"} {
 		replicas[name] = f.start(name)
@@ -119,17 +156,17 @@ func TestFleet(t *testing.T) {
 	f.await("report generated", anyReplica)
 
 	for _, name := range []string{"a", "b", "c"} {
-		replicas[name].Process.Signal(syscall.SIGTERM)
-		if err := replicas[name].Wait(); err != nil {
-			t.Errorf("%s: %v", name, err)
-		}
+		f.stop(name, replicas[name])
 		if name == f.leader {
 			f.await("elected leader", notBy(name))
 		}
+
 		replicas[name] = f.start(name)
 		address := f.await("listening", by(name)).Address
 		f.await("connected", by(name))
-		if resp := post(t, "http://"+address+"/orders/7/ship"); !strings.Contains(resp, "shipped order 7") {
+
+		resp := post(t, "http://"+address+"/orders/7/ship")
+		if !strings.Contains(resp, "shipped order 7") {
 			t.Error(resp)
 		}
 	}
@@ -147,15 +184,15 @@ func TestFleet(t *testing.T) {
 	replicas[frozen].Process.Signal(syscall.SIGSTOP)
 	f.await("elected leader", notBy(frozen))
 	f.await("report generated", notBy(frozen))
+
 	replicas[frozen].Process.Signal(syscall.SIGCONT)
-	if lost := f.await("locker: locks lost", by(frozen)); !strings.Contains(lost.Cause, "lease expired while the process was paused for") {
+	lost := f.await("locker: locks lost", by(frozen))
+	if !strings.Contains(lost.Cause, "lease expired while the process was paused for") {
 		t.Error(lost.Cause)
 	}
 	f.await("report generated", anyReplica)
+
 	for name, replica := range replicas {
-		replica.Process.Signal(syscall.SIGTERM)
-		if err := replica.Wait(); err != nil {
-			t.Errorf("%s: %v", name, err)
-		}
+		f.stop(name, replica)
 	}
 }
