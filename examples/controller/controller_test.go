@@ -41,23 +41,28 @@ func receive[T any](t *testing.T, c <-chan T, what string) T {
 
 // start calls Run until the test ends, and returns its etcd. The tests run in real time because
 // they use sockets. The Kubernetes API server is a stub that knows only ConfigMaps.
-func start(t *testing.T, api http.HandlerFunc, options manager.Options, setup func(manager.Manager) error) *lockertest.Server {
+func start(
+	t *testing.T, api http.HandlerFunc, options manager.Options, setup func(manager.Manager) error,
+) *lockertest.Server {
 	etcd := lockertest.NewServer(t)
 	client, err := locker.NewFromClient(context.Background(), etcd.Etcd(), 5) // notices a loss within 2 s
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	kubernetes := httptest.NewServer(api)
 	options.MapperProvider = func(*rest.Config, *http.Client) (meta.RESTMapper, error) {
 		mapper := meta.NewDefaultRESTMapper(nil)
 		mapper.Add(corev1.SchemeGroupVersion.WithKind("ConfigMap"), meta.RESTScopeNamespace)
 		return mapper, nil
 	}
+
 	result := make(chan error, 1)
 	go func() { result <- Run(t.Context(), client, "a", &rest.Config{Host: kubernetes.URL}, options, setup) }()
 	t.Cleanup(func() {
 		defer client.Close()
-		if err := receive(t, result, "Run to return"); err != nil && !errors.Is(err, context.Canceled) {
+		err := receive(t, result, "Run to return")
+		if err != nil && !errors.Is(err, context.Canceled) {
 			t.Error(err)
 		}
 		kubernetes.Close()
@@ -99,6 +104,7 @@ func (tm term) addTo(mgr manager.Manager, mayStop <-chan struct{}) error {
 	if err != nil {
 		return err
 	}
+
 	return errors.Join(
 		c.Watch(source.Func(func(_ context.Context, queue workqueue.TypedRateLimitingInterface[reconcile.Request]) error {
 			queue.Add(reconcile.Request{})
@@ -122,15 +128,22 @@ func (tm term) addTo(mgr manager.Manager, mayStop <-chan struct{}) error {
 // Losing the lock cancels every runnable, even while one is slow to stop. The next term gets a new
 // manager, with the same controller name and the same ports.
 func TestRun_LostLock(t *testing.T) {
-	terms, mayStop := make(chan term, 10), make(chan struct{})
+	terms := make(chan term, 10)
+	mayStop := make(chan struct{})
 	letStop := sync.OnceFunc(func() { close(mayStop) })
 	defer letStop()
+
 	options := manager.Options{
 		Metrics:                metricsserver.Options{BindAddress: freeAddress(t)},
 		HealthProbeBindAddress: freeAddress(t),
 	}
 	etcd := start(t, http.NotFound, options, func(mgr manager.Manager) error {
-		tm := term{mgr, make(chan context.Context, 1), make(chan context.Context, 1), make(chan context.Context, 1)}
+		tm := term{
+			mgr:        mgr,
+			reconciler: make(chan context.Context, 1),
+			elected:    make(chan context.Context, 1),
+			slow:       make(chan context.Context, 1),
+		}
 		terms <- tm
 		return tm.addTo(mgr, mayStop)
 	})
@@ -141,6 +154,7 @@ func TestRun_LostLock(t *testing.T) {
 		"the elected runnable": receive(t, first.elected, "the elected runnable to start"),
 		"the slow runnable":    receive(t, first.slow, "the slow runnable to start"),
 	}
+
 	etcd.Delete("controller")
 	for name, ctx := range running {
 		receive(t, ctx.Done(), name+" to be canceled")
@@ -158,7 +172,9 @@ func TestRun_LostLock(t *testing.T) {
 		t.Error("the manager was reused")
 	}
 	ctx := receive(t, second.reconciler, "the reconciler to start again")
-	response, err := (&http.Client{Timeout: patience}).Get("http://" + options.HealthProbeBindAddress + "/healthz")
+
+	prober := &http.Client{Timeout: patience}
+	response, err := prober.Get("http://" + options.HealthProbeBindAddress + "/healthz")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -170,12 +186,14 @@ func TestRun_LostLock(t *testing.T) {
 
 // A replica that loses the lock before its cache has synced still leads again.
 func TestRun_LostLockDuringCacheSync(t *testing.T) {
-	terms, listing := make(chan struct{}, 10), make(chan struct{})
+	terms := make(chan struct{}, 10)
+	listing := make(chan struct{})
 	listed := sync.OnceFunc(func() { close(listing) })
 	hang := func(_ http.ResponseWriter, r *http.Request) {
 		listed()
 		<-r.Context().Done()
 	}
+
 	options := manager.Options{Metrics: metricsserver.Options{BindAddress: "0"}}
 	etcd := start(t, hang, options, func(mgr manager.Manager) error {
 		terms <- struct{}{}
@@ -186,6 +204,7 @@ func TestRun_LostLockDuringCacheSync(t *testing.T) {
 
 	receive(t, terms, "the first term")
 	receive(t, listing, "the cache to list ConfigMaps")
+
 	etcd.Delete("controller")
 	receive(t, terms, "the second term")
 }
