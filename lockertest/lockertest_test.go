@@ -165,7 +165,8 @@ func TestRealTime(t *testing.T) {
 	require.NoError(t, lock.Err)
 
 	other := lockertest.New(t).Lock("a", "2", nil)
-	require.NoError(t, other.Err, "each server has its own locks")
+	require.NoError(t, other.Err)
+	require.True(t, other.Held(), "each server has its own locks")
 	require.NoError(t, lock.Unlock())
 }
 
