@@ -90,7 +90,7 @@ func TestNoFatalWhileHolding(t *testing.T) {
 	}
 }
 
-// The samples that samples_test.go puts through failures are the ones that users see.
+// The samples that internal/samples puts through failures are the ones that users see.
 func TestCopies(t *testing.T) {
 	marked := regexp.MustCompile(`(?ms)^\t*// Copied from (.*?):\n(.*?\n)\n?\t*// End of copy\.$`)
 	source := read(t, samplesFile)[samplesFile]

@@ -1,4 +1,6 @@
-package readme
+// Package samples runs the documentation's samples when the work fails, when the lock is lost, and
+// for a second time. TestCopies in tests/readme checks that each copy matches its original.
+package samples
 
 import (
 	"context"
@@ -19,9 +21,6 @@ import (
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/lockertest"
 )
-
-// These tests run the documentation's samples when the work fails, when the lock is lost, and for a
-// second time. TestCopies checks that each copy matches its original.
 
 var errDatabase = errors.New("database is down")
 

@@ -1,4 +1,4 @@
-package readme
+package samples
 
 import (
 	"testing"
