@@ -1,6 +1,12 @@
 package memetcd
 
-import pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+import (
+	"bytes"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
 
 // mayDo returns an error unless the sender has permission for a transaction's comparisons and for
 // the operations in both of its branches.
@@ -63,4 +69,86 @@ func (c *Cluster) mayPut(by sender, p *pb.PutRequest) error {
 		return by.mayRead(p.Key, nil)
 	}
 	return nil
+}
+
+func (s sender) mayDoAll() bool { return s.exempt || slices.Contains(s.users.roles[s.name], root) }
+
+// mayManage returns an error unless the sender may change users and roles.
+func (s sender) mayManage() error {
+	switch {
+	case s.mayDoAll():
+		return nil
+	case s.name == "":
+		return rpctypes.ErrGRPCUserEmpty
+	}
+	return rpctypes.ErrGRPCPermissionDenied
+}
+
+func (s sender) mayRead(key, end []byte) error {
+	return s.may(span{key, end}, func(r permission) bool { return r.read })
+}
+
+func (s sender) mayWrite(key, end []byte) error {
+	return s.may(span{key, end}, func(r permission) bool { return r.write })
+}
+
+func (s sender) mayReadAll(l *lease) error { return s.mayAll(l, s.mayRead) }
+
+func (s sender) mayWriteAll(l *lease) error { return s.mayAll(l, s.mayWrite) }
+
+// mayAll applies a permission check to every key attached to a lease. The order doesn't matter,
+// because every denied key produces the same error.
+func (s sender) mayAll(l *lease, may func(key, end []byte) error) error {
+	if s.mayDoAll() {
+		return nil
+	}
+	for key := range l.keys {
+		if err := may([]byte(key), nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// may returns an error unless the sender's permissions of one kind, taken together, cover a span.
+func (s sender) may(wanted span, kind func(permission) bool) error {
+	switch {
+	case s.mayDoAll():
+		return nil
+	case s.name == "":
+		return rpctypes.ErrGRPCUserEmpty
+	}
+	var spans []span
+	for _, role := range s.users.roles[s.name] {
+		for _, r := range s.users.permissions[role] {
+			if kind(r) {
+				spans = append(spans, r.span)
+			}
+		}
+	}
+	if !covered(wanted, spans) {
+		return rpctypes.ErrGRPCPermissionDenied
+	}
+	return nil
+}
+
+// covered reports whether every key in wanted is in one of the spans in by.
+func covered(wanted span, by []span) bool {
+	from := wanted.key
+	for {
+		i := slices.IndexFunc(by, func(s span) bool { return s.has(from) })
+		switch {
+		case i < 0:
+			return false
+		case wanted.isKey() || by[i].isOpen():
+			return true
+		case by[i].isKey():
+			from = append(bytes.Clone(from), 0) // the next key
+		default:
+			from = by[i].end
+		}
+		if !wanted.isOpen() && bytes.Compare(from, wanted.end) >= 0 {
+			return true
+		}
+	}
 }
