@@ -1,0 +1,43 @@
+package etcdtest
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+)
+
+// build compiles tests/cluster, once per process, and caches the binary for later processes. Each
+// process builds to its own hard link and then renames it into place, so that none ever runs or
+// replaces a partially written file.
+var build = sync.OnceValues(func() (program string, err error) {
+	// runtime.Caller would report no directory in a binary that was built with -trimpath.
+	list := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/PumpkinSeed/locker")
+	list.Stderr = os.Stderr
+	dir, err := list.Output()
+	if err != nil {
+		return "", fmt.Errorf("find the repository: %w", err)
+	}
+	root := strings.TrimSpace(string(dir))
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		cache = os.TempDir()
+	}
+	cache = filepath.Join(cache, "locker-tests")
+	if err := os.MkdirAll(cache, 0o700); err != nil {
+		return "", err
+	}
+	program = filepath.Join(cache, fmt.Sprintf("cluster-%x", sha256.Sum256([]byte(root)))[:24])
+	fresh := program + "." + strconv.Itoa(os.Getpid())
+	defer os.Remove(fresh)
+	os.Link(program, fresh) // lets go build skip linking if the cached binary is up to date
+
+	if out, err := exec.Command("go", "build", "-C", filepath.Join(root, "tests"), "-o", fresh, "./cluster").CombinedOutput(); err != nil {
+		return "", fmt.Errorf("go build -C %s/tests ./cluster: %w\n%s", root, err, out)
+	}
+	return program, os.Rename(fresh, program)
+})
