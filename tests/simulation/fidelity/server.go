@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
@@ -160,36 +159,4 @@ func text(err error) string {
 	}
 	s := status.Convert(err)
 	return fmt.Sprint(s.Code(), ": ", s.Message())
-}
-
-// addUsers creates root and guest, and compares some invalid auth requests along the way. The guest
-// can read and write a, read the range [b, d), write every key from c onward, and watch the marker.
-func (p *pair) addUsers() {
-	p.t.Helper()
-	p.do(nobody, &pb.AuthEnableRequest{})
-	for _, user := range []string{root, guest} {
-		p.must(nobody, &pb.AuthUserAddRequest{Name: user, Password: user})
-		p.must(nobody, &pb.AuthRoleAddRequest{Name: user})
-	}
-	p.do(nobody, &pb.AuthUserAddRequest{Name: root})
-	p.do(nobody, &pb.AuthRoleAddRequest{Name: root})
-	p.do(nobody, &pb.AuthEnableRequest{})
-	p.do(nobody, &pb.AuthUserGrantRoleRequest{User: "absent", Role: root})
-	p.do(nobody, &pb.AuthUserGrantRoleRequest{User: root, Role: "absent"})
-	for _, user := range []string{root, guest} {
-		p.must(nobody, &pb.AuthUserGrantRoleRequest{User: user, Role: user})
-	}
-	p.must(nobody, &pb.AuthUserListRequest{})
-	for _, perm := range []*authpb.Permission{
-		{PermType: authpb.Permission_READ, Key: []byte("b"), RangeEnd: []byte("c")},
-		{PermType: authpb.Permission_READ, Key: []byte("c"), RangeEnd: []byte("d")},
-		{PermType: authpb.Permission_WRITE, Key: []byte("c"), RangeEnd: []byte{0}},
-		{PermType: authpb.Permission_READWRITE, Key: []byte("a")},
-		{PermType: authpb.Permission_READ, Key: []byte(marker)},
-	} {
-		p.must(nobody, &pb.AuthRoleGrantPermissionRequest{Name: guest, Perm: perm})
-	}
-	p.must(nobody, &pb.AuthRoleGrantPermissionRequest{Name: guest, Perm: &authpb.Permission{Key: []byte("d")}})
-	p.must(nobody, &pb.AuthRoleRevokePermissionRequest{Role: guest, Key: []byte("d")})
-	p.do(nobody, &pb.AuthRoleRevokePermissionRequest{Role: guest, Key: []byte("d")})
 }

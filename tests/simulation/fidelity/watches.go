@@ -3,14 +3,11 @@ package fidelity
 import (
 	"bytes"
 	"context"
-	"fmt"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
 // marker is a key that random requests never use, and firstMarkerID is higher than the ID of any
@@ -164,106 +161,4 @@ func (w *watches) compare() {
 				w.user, line, other[min(i, len(got))], strings.Join(want, "\n"), w.requests)
 		}
 	}
-}
-
-// A stream is a watch stream and everything received on it.
-type stream struct {
-	name      string
-	client    pb.Watch_WatchClient
-	receiving sync.WaitGroup
-
-	mu       sync.Mutex    // guards the fields below
-	changed  chan struct{} // closed and replaced with each response
-	created  []created     // the responses to create requests, in order
-	progress []int64
-	watches  map[int64]*watchState
-}
-
-// created is the response to a create request. cancelReason is empty if the watch was opened.
-type created struct {
-	id           int64
-	cancelReason string
-}
-
-// A watchState is what one watch has received.
-type watchState struct {
-	canceled bool // because its start revision was compacted
-	cancels  int
-	events   []*mvccpb.Event
-}
-
-func (s *stream) receive() {
-	for {
-		r, err := s.client.Recv()
-		if err != nil {
-			return
-		}
-		s.mu.Lock()
-		s.add(r)
-		close(s.changed)
-		s.changed = make(chan struct{})
-		s.mu.Unlock()
-	}
-}
-
-func (s *stream) add(r *pb.WatchResponse) {
-	if r.Created {
-		s.created = append(s.created, created{r.WatchId, r.CancelReason})
-		if r.Canceled {
-			return
-		}
-		s.watches[r.WatchId] = &watchState{}
-	}
-	if r.WatchId < 0 {
-		s.progress = append(s.progress, r.Header.Revision)
-		return
-	}
-	w := s.watches[r.WatchId]
-	w.events = append(w.events, r.Events...)
-	if r.Canceled {
-		w.cancels++
-		w.canceled = true
-	}
-}
-
-// reached reports whether a watch has received an event at or after revision. s.mu must be held.
-func (s *stream) reached(id, revision int64) bool {
-	w := s.watches[id]
-	return w != nil && len(w.events) > 0 && w.events[len(w.events)-1].Kv.ModRevision >= revision
-}
-
-func (s *stream) isIdle() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return len(s.watches) == 0
-}
-
-// canceled returns the IDs of the watches whose start revision was compacted.
-func (s *stream) canceled() (ids []int64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, c := range s.created {
-		if c.cancelReason == "" && s.watches[c.id].canceled {
-			ids = append(ids, c.id)
-		}
-	}
-	return ids
-}
-
-// lines formats everything that the stream received, in a way that does not depend on how events
-// were batched into responses.
-func (s *stream) lines() []string {
-	lines := []string{fmt.Sprint("progress ", s.progress)}
-	for _, c := range s.created {
-		if c.cancelReason != "" {
-			lines = append(lines, fmt.Sprint("watch ", c.id, " rejected: ", c.cancelReason))
-			continue
-		}
-		w := s.watches[c.id]
-		lines = append(lines, fmt.Sprint("watch ", c.id, ", canceled ", w.cancels))
-		for _, e := range w.events {
-			lines = append(lines, fmt.Sprint("  ", e))
-		}
-	}
-	return lines
 }
