@@ -83,7 +83,7 @@ func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
 // writer is like sender, but for a request that goes through the Raft log.
 func (c *Cluster) writer(ctx context.Context, required bool) (sender, error) {
 	s, err := c.sender(ctx, required)
-	s.exempt = s.exempt || len(c.full) > 0 && c.rules.alarmSkipsPermissions
+	s.exempt = s.exempt || len(c.noSpace) > 0 && c.rules.alarmSkipsPermissions
 	return s, err
 }
 

@@ -16,8 +16,8 @@ func TestMayAll_SkipsKeysWithoutAuthentication(t *testing.T) {
 	}
 	for exempt, want := range map[bool]int{true: 0, false: len(l.keys)} {
 		checks := 0
-		by := sender{users: newUsers(), name: "shop", exempt: exempt}
-		require.NoError(t, by.mayAll(l, func(_, _ []byte) error { checks++; return nil }))
+		caller := sender{users: newUsers(), name: "shop", exempt: exempt}
+		require.NoError(t, caller.mayAll(l, func(_, _ []byte) error { checks++; return nil }))
 		require.Equal(t, want, checks)
 	}
 }

@@ -11,12 +11,12 @@ func (m *Member) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 	if err := checkRequest(r); err != nil {
 		return nil, err
 	}
-	return m.do(ctx, r, func(by sender) error { return m.cluster.mayDo(by, r) })
+	return m.do(ctx, r, func(caller sender) error { return m.cluster.mayDo(caller, r) })
 }
 
 func (m *Member) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	op := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: r}}
-	h, done, err := m.doOne(ctx, op, func(by sender) error { return by.mayRead(r.Key, r.RangeEnd) })
+	h, done, err := m.doOne(ctx, op, func(caller sender) error { return caller.mayRead(r.Key, r.RangeEnd) })
 	if err != nil {
 		return nil, err
 	}
@@ -27,7 +27,7 @@ func (m *Member) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeRespon
 
 func (m *Member) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
 	op := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: r}}
-	h, done, err := m.doOne(ctx, op, func(by sender) error { return m.cluster.mayPut(by, r) })
+	h, done, err := m.doOne(ctx, op, func(caller sender) error { return m.cluster.mayPut(caller, r) })
 	if err != nil {
 		return nil, err
 	}
@@ -38,7 +38,7 @@ func (m *Member) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, er
 
 func (m *Member) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
 	op := deleteOp(r)
-	h, done, err := m.doOne(ctx, op, func(by sender) error { return m.cluster.mayDoOp(by, op) })
+	h, done, err := m.doOne(ctx, op, func(caller sender) error { return m.cluster.mayDoOp(caller, op) })
 	if err != nil {
 		return nil, err
 	}
@@ -52,20 +52,20 @@ func deleteOp(r *pb.DeleteRangeRequest) *pb.RequestOp {
 }
 
 // doOne applies a request that consists of a single operation.
-func (m *Member) doOne(ctx context.Context, op *pb.RequestOp, may func(sender) error) (*pb.ResponseHeader, *pb.ResponseOp, error) {
+func (m *Member) doOne(ctx context.Context, op *pb.RequestOp, authorize func(sender) error) (*pb.ResponseHeader, *pb.ResponseOp, error) {
 	if err := checkOp(op, 0); err != nil {
 		return nil, nil, err
 	}
-	resp, err := m.do(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{op}}, may)
+	resp, err := m.do(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{op}}, authorize)
 	if err != nil {
 		return nil, nil, err
 	}
 	return resp.Header, resp.Responses[0], nil
 }
 
-// do applies a valid transaction if may permits its sender. After a context error, the transaction
+// do applies a valid transaction if authorize permits its sender. After a context error, the transaction
 // may or may not have been applied.
-func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) error) (*pb.TxnResponse, error) {
+func (m *Member) do(ctx context.Context, r *pb.TxnRequest, authorize func(sender) error) (*pb.TxnResponse, error) {
 	readOnly := isReadOnly(r)
 	if !readOnly {
 		if err := checkSize(r); err != nil {
@@ -76,7 +76,7 @@ func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) erro
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if isSerializable(r) {
-		return m.read(ctx, r, may)
+		return m.read(ctx, r, authorize)
 	}
 	await, sender := m.propose, c.writer
 	if readOnly {
@@ -85,14 +85,14 @@ func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) erro
 	if err := await(ctx); err != nil {
 		return nil, err
 	}
-	by, err := sender(ctx, false)
+	caller, err := sender(ctx, false)
 	if err != nil {
 		return nil, err
 	}
-	if len(c.full) > 0 && puts(r, c.rules.nestedQuota) {
+	if len(c.noSpace) > 0 && puts(r, c.rules.nestedQuota) {
 		return nil, rpctypes.ErrGRPCNoSpace
 	}
-	if err := may(by); err != nil {
+	if err := authorize(caller); err != nil {
 		return nil, err
 	}
 	resp, err := c.commit(r, false)
@@ -109,15 +109,15 @@ func (m *Member) do(ctx context.Context, r *pb.TxnRequest, may func(sender) erro
 }
 
 // read serves a serializable transaction from the member's local state.
-func (m *Member) read(ctx context.Context, r *pb.TxnRequest, may func(sender) error) (*pb.TxnResponse, error) {
+func (m *Member) read(ctx context.Context, r *pb.TxnRequest, authorize func(sender) error) (*pb.TxnResponse, error) {
 	if err := m.awaitRunning(ctx); err != nil {
 		return nil, err
 	}
-	by, err := m.cluster.sender(ctx, false)
+	caller, err := m.cluster.sender(ctx, false)
 	if err != nil {
 		return nil, err
 	}
-	if err := may(by); err != nil {
+	if err := authorize(caller); err != nil {
 		return nil, err
 	}
 	t := &txn{store: m.known(), rules: m.cluster.rules}
@@ -137,11 +137,11 @@ func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Comp
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
-	by, err := c.sender(ctx, false)
+	caller, err := c.sender(ctx, false)
 	if err != nil {
 		return nil, err
 	}
-	if err := by.mayManage(); err != nil && c.rules.fullPermissions {
+	if err := caller.mayManage(); err != nil && c.rules.fullPermissions {
 		return nil, err
 	}
 	switch {

@@ -31,12 +31,12 @@ func (m *Member) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
-	by, err := c.sender(ctx, c.rules.fullPermissions)
+	caller, err := c.sender(ctx, c.rules.fullPermissions)
 	if err != nil {
 		return nil, err
 	}
 	if r.Action != pb.AlarmRequest_GET {
-		if err := by.mayManage(); err != nil && c.rules.fullPermissions {
+		if err := caller.mayManage(); err != nil && c.rules.fullPermissions {
 			return nil, err
 		}
 		if r.Alarm != pb.AlarmType_NOSPACE {
@@ -49,15 +49,15 @@ func (m *Member) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 	}
 	switch r.Action {
 	case pb.AlarmRequest_GET:
-		for _, member := range sorted(c.full) {
+		for _, member := range sortedKeys(c.noSpace) {
 			add(member)
 		}
 	case pb.AlarmRequest_ACTIVATE:
-		c.full[r.MemberID] = true
+		c.noSpace[r.MemberID] = true
 		add(r.MemberID)
 	case pb.AlarmRequest_DEACTIVATE:
-		if c.full[r.MemberID] {
-			delete(c.full, r.MemberID)
+		if c.noSpace[r.MemberID] {
+			delete(c.noSpace, r.MemberID)
 			add(r.MemberID)
 		}
 	}

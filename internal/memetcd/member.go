@@ -122,7 +122,7 @@ func (m *Member) Resume(unaware time.Duration) {
 	case unaware <= 0:
 		m.learnTerm()
 	default:
-		for _, id := range sorted(m.stale.leases) {
+		for _, id := range sortedKeys(m.stale.leases) {
 			if l := c.leases[id]; l != nil && m.stale.leases[id].passed() && c.canCommit() {
 				c.revoke(l)
 			}
@@ -183,7 +183,7 @@ func (m *Member) learn(changes []change) {
 
 func (m *Member) notify(changes []change) {
 	for _, s := range m.streams {
-		s.notify(changes)
+		s.notifyLocked(changes)
 	}
 }
 

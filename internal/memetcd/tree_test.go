@@ -66,7 +66,7 @@ func TestTree_MatchesMap(t *testing.T) {
 			for _, v := range []version{now, past[r.IntN(len(past))]} {
 				s := randomSpan(r)
 				var want []*mvccpb.KeyValue
-				for _, key := range sorted(v.model) {
+				for _, key := range sortedKeys(v.model) {
 					if s.has([]byte(key)) {
 						want = append(want, v.model[key])
 					}

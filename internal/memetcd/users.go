@@ -83,11 +83,11 @@ func (m *Member) manage(ctx context.Context, change func(*users) error) (*pb.Res
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
-	by, err := c.writer(ctx, false)
+	caller, err := c.writer(ctx, false)
 	if err != nil {
 		return nil, err
 	}
-	if err := by.mayManage(); err != nil {
+	if err := caller.mayManage(); err != nil {
 		return nil, err
 	}
 	if err := change(c.users); err != nil {
@@ -149,7 +149,7 @@ func (m *Member) UserChangePassword(ctx context.Context, r *pb.AuthUserChangePas
 func (m *Member) UserList(ctx context.Context, _ *pb.AuthUserListRequest) (*pb.AuthUserListResponse, error) {
 	var names []string
 	h, err := m.manage(ctx, func(u *users) error {
-		names = sorted(u.passwords)
+		names = sortedKeys(u.passwords)
 		return nil
 	})
 	return &pb.AuthUserListResponse{Header: h, Users: names}, err

@@ -35,11 +35,11 @@ func TestWatchSet_MatchesScan(t *testing.T) {
 			}
 			for _, w := range model {
 				if !w.compacted {
-					s.report(w, changes)
+					s.reportLocked(w, changes)
 				}
 			}
 			want := s.take()
-			s.notify(changes)
+			s.notifyLocked(changes)
 			require.Equal(t, want, s.take(), "seed %d, step %d", seed, step)
 		}
 		for len(model) > 0 {
