@@ -19,6 +19,14 @@ func WithSender(ctx, sender context.Context) context.Context {
 	return context.WithValue(ctx, senderKey{}, sender)
 }
 
+// senderContext returns the context that is done when a request's sender gives up.
+func senderContext(ctx context.Context) context.Context {
+	if sender, ok := ctx.Value(senderKey{}).(context.Context); ok {
+		return sender
+	}
+	return ctx
+}
+
 // WithToken returns a request context that carries an auth token from Authenticate. It is for
 // requests that don't go through gRPC.
 func WithToken(ctx context.Context, token string) context.Context {
@@ -51,39 +59,49 @@ type sender struct {
 // sender returns the user who sent a request. If required is true, a request without a user is an
 // error.
 //
-// c.mu must be held. For an auth token that is ahead of the cluster, sender releases c.mu, blocks
-// until the sender gives up, and then returns an error.
+// For an auth token that is ahead of the cluster, sender releases c.mu, blocks until the sender
+// gives up, and then returns an error.
 func (c *Cluster) sender(ctx context.Context, required bool) (sender, error) {
 	s := sender{users: c.users, exempt: !c.users.enabled}
 	if s.exempt {
 		return s, nil
 	}
 
-	s.name, _ = ctx.Value(commonNameKey{}).(string)
-	if authTokens := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC); len(authTokens) > 0 {
-		s.name = c.users.authTokens[authTokens[0]]
-		if s.name == "" && c.users.isAhead(authTokens[0]) {
-			if sender, ok := ctx.Value(senderKey{}).(context.Context); ok {
-				ctx = sender
-			}
-			c.mu.Unlock()
-			<-ctx.Done()
-			c.mu.Lock()
-		}
-		if s.name == "" {
-			return s, rpctypes.ErrGRPCInvalidAuthToken
-		}
+	// An auth token takes precedence over a certificate.
+	authTokens := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC)
+	if len(authTokens) > 0 {
+		var err error
+		s.name, err = c.userOf(ctx, authTokens[0])
+		return s, err
 	}
+
+	s.name, _ = ctx.Value(commonNameKey{}).(string)
 	if required && s.name == "" {
 		return s, rpctypes.ErrGRPCUserEmpty
 	}
 	return s, nil
 }
 
+// userOf returns the user of a valid auth token. It may block as [Cluster.sender] describes.
+func (c *Cluster) userOf(ctx context.Context, authToken string) (string, error) {
+	if user := c.users.authTokens[authToken]; user != "" {
+		return user, nil
+	}
+
+	if c.users.isAhead(authToken) {
+		c.mu.Unlock()
+		<-senderContext(ctx).Done()
+		c.mu.Lock()
+	}
+	return "", rpctypes.ErrGRPCInvalidAuthToken
+}
+
 // writer is like sender, but for a request that goes through the Raft log.
 func (c *Cluster) writer(ctx context.Context, required bool) (sender, error) {
 	s, err := c.sender(ctx, required)
-	s.exempt = s.exempt || len(c.noSpace) > 0 && c.rules.alarmSkipsPermissions
+	if c.outOfSpace() && c.rules.alarmSkipsPermissions {
+		s.exempt = true
+	}
 	return s, err
 }
 
@@ -91,9 +109,11 @@ func (m *Member) Authenticate(ctx context.Context, r *pb.AuthenticateRequest) (*
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err := m.confirmRead(ctx); err != nil {
 		return nil, err
 	}
+
 	password, exists := c.users.passwords[r.Name]
 	switch {
 	case !c.users.enabled:

@@ -11,8 +11,8 @@ import (
 
 // Timings of etcd with its default flags.
 const (
-	// ElectionTime is how long a member takes to notice that it has no leader, which is also when it
-	// calls an election. In etcd, it is a random time between one and two seconds.
+	// ElectionTime is how long a member takes to notice that it has no leader, which is also when
+	// it calls an election. In etcd, it is a random time between one and two seconds.
 	ElectionTime = 1900 * time.Millisecond
 
 	// evictionTime is how much later the member ends the streams that require a leader.
@@ -22,12 +22,16 @@ const (
 	RequestTimeout = 7 * time.Second
 )
 
-// noticeLeader records which members have lost or regained contact with a working leader. c.mu must
-// be held.
+// noticeLeader records which members have lost or regained contact with a working leader.
 func (c *Cluster) noticeLeader() {
 	for _, m := range c.members {
-		m.confirming = m.confirming && !m.reachesLeader()
-		switch lost := !m.paused && (m.isolated || !c.canCommit()); {
+		if m.confirming && m.reachesLeader() {
+			m.confirming = false
+		}
+
+		// A paused member notices nothing.
+		lost := !m.paused && (m.isolated || !c.canCommit())
+		switch {
 		case lost && m.eviction == nil:
 			m.lostLeader = time.Now()
 			m.eviction = time.AfterFunc(ElectionTime+evictionTime, m.evict)
@@ -38,15 +42,16 @@ func (c *Cluster) noticeLeader() {
 	}
 }
 
-// leaderless reports whether the member knows that it has no leader. Cluster.mu must be held.
+// leaderless reports whether the member knows that it has no leader.
 func (m *Member) leaderless() bool {
 	return m.eviction != nil && time.Since(m.lostLeader) >= ElectionTime
 }
 
-// evict ends the streams that require a leader.
+// evict ends the streams that require a leader. It acquires Cluster.mu.
 func (m *Member) evict() {
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
+
 	if m.leaderless() {
 		for _, cancel := range m.needLeader {
 			cancel(rpctypes.ErrGRPCNoLeader)
@@ -64,6 +69,7 @@ func (m *Member) Admit(ctx context.Context) error {
 	if !requiresLeader(ctx) {
 		return nil
 	}
+
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
 	if m.leaderless() {
@@ -81,14 +87,18 @@ func (m *Member) AdmitStream(ctx context.Context, serve func(context.Context) er
 	if !requiresLeader(ctx) {
 		return serve(ctx)
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	m.cluster.mu.Lock()
 	m.admitted++
 	number := m.admitted
 	m.needLeader[number] = cancel
 	m.cluster.mu.Unlock()
+
 	err := serve(ctx)
+
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
 	delete(m.needLeader, number)
@@ -98,22 +108,25 @@ func (m *Member) AdmitStream(ctx context.Context, serve func(context.Context) er
 	return err
 }
 
-// admission returns the server options that apply Admit and AdmitStream. They run after an
-// interceptor that is installed with grpc.UnaryInterceptor or grpc.StreamInterceptor.
-func (m *Member) admission() []grpc.ServerOption {
-	return []grpc.ServerOption{
-		grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
-			if err := m.Admit(ctx); err != nil {
-				return nil, err
-			}
-			return serve(ctx, req)
-		}),
-		grpc.ChainStreamInterceptor(func(server any, s grpc.ServerStream, _ *grpc.StreamServerInfo, serve grpc.StreamHandler) error {
-			return m.AdmitStream(s.Context(), func(ctx context.Context) error { return serve(server, admittedStream{s, ctx}) })
-		}),
+// admission returns the server options that apply a member's Admit and AdmitStream. They run after
+// an interceptor that is installed with grpc.UnaryInterceptor or grpc.StreamInterceptor.
+func admission(m *Member) []grpc.ServerOption {
+	unary := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
+		if err := m.Admit(ctx); err != nil {
+			return nil, err
+		}
+		return serve(ctx, req)
 	}
+
+	stream := func(server any, s grpc.ServerStream, _ *grpc.StreamServerInfo, serve grpc.StreamHandler) error {
+		return m.AdmitStream(s.Context(), func(ctx context.Context) error {
+			return serve(server, admittedStream{ServerStream: s, ctx: ctx})
+		})
+	}
+	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)}
 }
 
+// An admittedStream is a stream with the context that [Member.AdmitStream] may cancel.
 type admittedStream struct {
 	grpc.ServerStream
 	ctx context.Context
@@ -125,19 +138,26 @@ func (s admittedStream) Context() context.Context { return s.ctx }
 // forwards it only once, so it is lost if the leader has failed and is then replaced.
 func (m *Member) propose(ctx context.Context) error {
 	c := m.cluster
+
 	// A member that is paused hasn't read the request yet, and one without a leader holds it back.
-	forwarded, term, sent := m.votes() && !c.leader.votes() && !m.leaderless(), c.term, time.Now()
-	if err := m.awaitLeader(ctx); err != nil || !forwarded || c.term == term {
+	sentToFailedLeader := m.votes() && !c.leader.votes() && !m.leaderless()
+	term := c.term
+	sent := time.Now()
+
+	if err := m.awaitLeader(ctx); err != nil {
 		return err
 	}
-	if sender, ok := ctx.Value(senderKey{}).(context.Context); ok {
-		ctx = sender
+	lost := sentToFailedLeader && c.term != term
+	if !lost {
+		return nil
 	}
+
+	// The member can't tell that the proposal is lost, so it waits until the request times out.
 	c.mu.Unlock()
 	defer c.mu.Lock()
 	select {
 	case <-time.After(RequestTimeout - time.Since(sent)):
-	case <-ctx.Done():
+	case <-senderContext(ctx).Done():
 	}
 	return rpctypes.ErrGRPCTimeoutDueToLeaderFail
 }
@@ -150,10 +170,16 @@ func (m *Member) confirmRead(ctx context.Context) error {
 	if err := m.awaitRunning(ctx); err != nil {
 		return err
 	}
-	term, first := m.cluster.term, !m.confirming
+
+	term := m.cluster.term
+	first := !m.confirming
 	m.confirming = !m.reachesLeader()
-	if err := m.awaitLeader(ctx); err != nil || m.cluster.term == term || !first {
+	if err := m.awaitLeader(ctx); err != nil {
 		return err
 	}
-	return rpctypes.ErrGRPCLeaderChanged
+
+	if first && m.cluster.term != term {
+		return rpctypes.ErrGRPCLeaderChanged
+	}
+	return nil
 }

@@ -12,14 +12,21 @@ func (m *Member) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusRes
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err := m.awaitRunning(ctx); err != nil {
 		return nil, err
 	}
 	if _, err := c.sender(ctx, c.rules.fullPermissions); err != nil {
 		return nil, err
 	}
-	h := m.header()
-	return &pb.StatusResponse{Header: h, Version: c.config.Version, Leader: c.leader.ID, RaftTerm: h.RaftTerm}, nil
+
+	header := m.header()
+	return &pb.StatusResponse{
+		Header:   header,
+		Version:  c.config.Version,
+		Leader:   c.leader.ID,
+		RaftTerm: header.RaftTerm,
+	}, nil
 }
 
 // Alarm activates, deactivates and lists NOSPACE alarms. While one is active, the cluster rejects
@@ -28,9 +35,11 @@ func (m *Member) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
+
 	caller, err := c.sender(ctx, c.rules.fullPermissions)
 	if err != nil {
 		return nil, err
@@ -43,22 +52,24 @@ func (m *Member) Alarm(ctx context.Context, r *pb.AlarmRequest) (*pb.AlarmRespon
 			return nil, status.Error(codes.Unimplemented, "memetcd: the only alarm is NOSPACE")
 		}
 	}
+
 	resp := &pb.AlarmResponse{Header: m.header()}
-	add := func(member uint64) {
+	report := func(member uint64) {
 		resp.Alarms = append(resp.Alarms, &pb.AlarmMember{MemberID: member, Alarm: pb.AlarmType_NOSPACE})
 	}
+
 	switch r.Action {
 	case pb.AlarmRequest_GET:
 		for _, member := range sortedKeys(c.noSpace) {
-			add(member)
+			report(member)
 		}
 	case pb.AlarmRequest_ACTIVATE:
 		c.noSpace[r.MemberID] = true
-		add(r.MemberID)
+		report(r.MemberID)
 	case pb.AlarmRequest_DEACTIVATE:
 		if c.noSpace[r.MemberID] {
 			delete(c.noSpace, r.MemberID)
-			add(r.MemberID)
+			report(r.MemberID)
 		}
 	}
 	return resp, nil

@@ -16,6 +16,9 @@ import (
 //
 // gRPC requires servers to embed the Unimplemented types, which handle the requests that memetcd
 // doesn't support.
+//
+// A Member's unexported methods require the caller to hold Cluster.mu, unless they say that they
+// acquire it.
 type Member struct {
 	pb.UnimplementedKVServer
 	pb.UnimplementedLeaseServer
@@ -56,16 +59,25 @@ type stale struct {
 // all goroutines to exit.
 func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) {
 	const overhead = 512 << 10 // how many more bytes etcd accepts than it can commit
+
 	// Like etcd, close connections that ping more often than this.
 	pings := keepalive.EnforcementPolicy{MinTime: 5 * time.Second}
-	server := grpc.NewServer(append(append(m.admission(), opts...), grpc.MaxRecvMsgSize(maxRequestBytes+overhead), grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(pings))...)
+	opts = append(admission(m), opts...)
+	opts = append(opts,
+		grpc.MaxRecvMsgSize(maxRequestBytes+overhead),
+		grpc.WaitForHandlers(true),
+		grpc.KeepaliveEnforcementPolicy(pings),
+	)
+
+	server := grpc.NewServer(opts...)
 	pb.RegisterKVServer(server, m)
 	pb.RegisterLeaseServer(server, m)
 	pb.RegisterWatchServer(server, m)
 	pb.RegisterAuthServer(server, m)
 	pb.RegisterMaintenanceServer(server, m)
-	var serving sync.WaitGroup
+
 	// Serve's error only reports that stop was called or l was closed.
+	var serving sync.WaitGroup
 	serving.Go(func() { server.Serve(l) })
 	return func() {
 		server.Stop()
@@ -79,6 +91,7 @@ func (m *Member) Serve(l net.Listener, opts ...grpc.ServerOption) (stop func()) 
 func (m *Member) Lag(lags bool) {
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
+
 	m.lags = lags
 	m.update()
 }
@@ -89,6 +102,7 @@ func (m *Member) Lag(lags bool) {
 func (m *Member) Isolate(isolated bool) {
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
+
 	m.isolated = isolated
 	m.update()
 	m.cluster.revokeExpired()
@@ -102,6 +116,7 @@ func (m *Member) votes() bool { return !m.paused && !m.isolated }
 func (m *Member) Pause() {
 	m.cluster.mu.Lock()
 	defer m.cluster.mu.Unlock()
+
 	m.paused = true
 	m.update()
 }
@@ -116,31 +131,46 @@ func (m *Member) Resume(unaware time.Duration) {
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	m.paused = false
-	switch {
-	case m.stale == nil:
-	case unaware <= 0:
+	if m.stale != nil && unaware > 0 {
+		m.revokeByStaleDeadlines()
+		m.learnTermAfter(unaware)
+	} else {
 		m.learnTerm()
-	default:
-		for _, id := range sortedKeys(m.stale.leases) {
-			if l := c.leases[id]; l != nil && m.stale.leases[id].passed() && c.canCommit() {
-				c.revoke(l)
-			}
-		}
-		m.stopTimer()
-		m.stale.timer = time.AfterFunc(unaware, func() {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			if !m.paused { // otherwise the next Resume sets another timer
-				m.stale = nil
-				m.update()
-			}
-		})
 	}
+
 	m.update()
 	c.revokeExpired()
 }
 
+// revokeByStaleDeadlines revokes the leases that a deposed leader believes have expired.
+func (m *Member) revokeByStaleDeadlines() {
+	c := m.cluster
+	for _, id := range sortedKeys(m.stale.leases) {
+		l := c.leases[id]
+		if l != nil && m.stale.leases[id].passed() && c.canCommit() {
+			c.revoke(l)
+		}
+	}
+}
+
+// learnTermAfter makes a member that missed an election learn of it after a delay.
+func (m *Member) learnTermAfter(delay time.Duration) {
+	m.stopTimer()
+	m.stale.timer = time.AfterFunc(delay, func() {
+		m.cluster.mu.Lock()
+		defer m.cluster.mu.Unlock()
+
+		if m.paused {
+			return // the next Resume sets another timer
+		}
+		m.stale = nil
+		m.update()
+	})
+}
+
+// stopTimer stops the timer that learnTermAfter has set, if any.
 func (m *Member) stopTimer() {
 	if m.stale != nil && m.stale.timer != nil {
 		m.stale.timer.Stop()
@@ -156,19 +186,26 @@ func (m *Member) learnTerm() {
 // restart resets the member as if it had just started with the cluster's current data.
 func (m *Member) restart() {
 	m.learnTerm()
-	m.lags, m.paused, m.isolated, m.view, m.missed = false, false, false, nil, nil
+	m.lags = false
+	m.paused = false
+	m.isolated = false
+	m.view = nil
+	m.missed = nil
 }
 
 // update must be called after a change to lags, paused, isolated or stale.
 func (m *Member) update() {
-	switch behind := m.lags || !m.votes() || m.stale != nil; {
+	behind := m.lags || !m.votes() || m.stale != nil
+	switch {
 	case behind && m.view == nil:
 		m.view = m.cluster.store.clone()
 	case !behind && m.view != nil:
 		missed := m.missed
-		m.view, m.missed = nil, nil
+		m.view = nil
+		m.missed = nil
 		m.notify(missed)
 	}
+
 	m.cluster.wake()
 }
 
@@ -197,7 +234,12 @@ func (m *Member) known() *store {
 
 // header returns the header for a response that the member sends now.
 func (m *Member) header() *pb.ResponseHeader {
-	h := &pb.ResponseHeader{ClusterId: m.cluster.config.ID, MemberId: m.ID, Revision: m.known().revision, RaftTerm: m.cluster.term}
+	h := &pb.ResponseHeader{
+		ClusterId: m.cluster.config.ID,
+		MemberId:  m.ID,
+		Revision:  m.known().revision,
+		RaftTerm:  m.cluster.term,
+	}
 	if m.stale != nil {
 		h.RaftTerm = m.stale.term
 	}
@@ -205,7 +247,7 @@ func (m *Member) header() *pb.ResponseHeader {
 }
 
 // await waits until blocked returns false. If ctx is done first, it returns the context's error as
-// a gRPC status. Cluster.mu must be held, and is released while waiting.
+// a gRPC status. It releases Cluster.mu while waiting.
 func (m *Member) await(ctx context.Context, blocked func() bool) error {
 	for blocked() {
 		changed := m.cluster.changed
@@ -215,6 +257,7 @@ func (m *Member) await(ctx context.Context, blocked func() bool) error {
 		case <-ctx.Done():
 		}
 		m.cluster.mu.Lock()
+
 		if err := ctx.Err(); err != nil {
 			return status.FromContextError(err).Err()
 		}

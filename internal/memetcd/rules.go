@@ -43,12 +43,14 @@ func rulesOf(version string) (rules, error) {
 	if _, err := fmt.Sscanf(version, "3.%d.%d", &minor, &patch); err != nil || minor < 4 {
 		return rules{}, fmt.Errorf("memetcd: version %q is not 3.4.0 or later", version)
 	}
+
 	// since reports whether the version includes a change that first appeared in the given patch
 	// releases of 3.4, 3.5, 3.6 and 3.7.
 	since := func(patches ...int) bool {
 		return minor > 7 || patch >= patches[minor-4]
 	}
-	const never = 1 << 30
+	const never = 1 << 30 // higher than any patch release
+
 	return rules{
 		progressInOrder:       since(25, 8, 0, 0),
 		fullPermissions:       since(42, 28, 9, 0),
