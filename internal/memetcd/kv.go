@@ -16,34 +16,40 @@ func (m *Member) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, er
 
 func (m *Member) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	op := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: r}}
-	h, done, err := m.doOne(ctx, op, func(caller sender) error { return caller.mayRead(r.Key, r.RangeEnd) })
+	authorize := func(caller sender) error { return caller.mayRead(r.Key, r.RangeEnd) }
+	header, result, err := m.doOne(ctx, op, authorize)
 	if err != nil {
 		return nil, err
 	}
-	resp := done.GetResponseRange()
-	resp.Header = h
+
+	resp := result.GetResponseRange()
+	resp.Header = header
 	return resp, nil
 }
 
 func (m *Member) Put(ctx context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
 	op := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: r}}
-	h, done, err := m.doOne(ctx, op, func(caller sender) error { return m.cluster.mayPut(caller, r) })
+	authorize := func(caller sender) error { return m.cluster.mayPut(caller, r) }
+	header, result, err := m.doOne(ctx, op, authorize)
 	if err != nil {
 		return nil, err
 	}
-	resp := done.GetResponsePut()
-	resp.Header = h
+
+	resp := result.GetResponsePut()
+	resp.Header = header
 	return resp, nil
 }
 
 func (m *Member) DeleteRange(ctx context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
 	op := deleteOp(r)
-	h, done, err := m.doOne(ctx, op, func(caller sender) error { return m.cluster.mayDoOp(caller, op) })
+	authorize := func(caller sender) error { return m.cluster.mayDoOp(caller, op) }
+	header, result, err := m.doOne(ctx, op, authorize)
 	if err != nil {
 		return nil, err
 	}
-	resp := done.GetResponseDeleteRange()
-	resp.Header = h
+
+	resp := result.GetResponseDeleteRange()
+	resp.Header = header
 	return resp, nil
 }
 
@@ -51,11 +57,12 @@ func deleteOp(r *pb.DeleteRangeRequest) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: r}}
 }
 
-// doOne applies a request that consists of a single operation.
+// doOne applies a request that consists of a single operation. It acquires Cluster.mu.
 func (m *Member) doOne(ctx context.Context, op *pb.RequestOp, authorize func(sender) error) (*pb.ResponseHeader, *pb.ResponseOp, error) {
-	if err := checkOp(op, 0); err != nil {
+	if err := checkOp(op, 0 /* no nested operations */); err != nil {
 		return nil, nil, err
 	}
+
 	resp, err := m.do(ctx, &pb.TxnRequest{Success: []*pb.RequestOp{op}}, authorize)
 	if err != nil {
 		return nil, nil, err
@@ -63,8 +70,8 @@ func (m *Member) doOne(ctx context.Context, op *pb.RequestOp, authorize func(sen
 	return resp.Header, resp.Responses[0], nil
 }
 
-// do applies a valid transaction if authorize permits its sender. After a context error, the transaction
-// may or may not have been applied.
+// do applies a valid transaction if authorize permits its sender. After a context error, the
+// transaction may or may not have been applied. It acquires Cluster.mu.
 func (m *Member) do(ctx context.Context, r *pb.TxnRequest, authorize func(sender) error) (*pb.TxnResponse, error) {
 	readOnly := isReadOnly(r)
 	if !readOnly {
@@ -72,39 +79,48 @@ func (m *Member) do(ctx context.Context, r *pb.TxnRequest, authorize func(sender
 			return nil, err
 		}
 	}
+
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if isSerializable(r) {
 		return m.read(ctx, r, authorize)
 	}
-	await, sender := m.propose, c.writer
+
+	// A write goes through the Raft log, whereas the leader only confirms a linearizable read.
+	reachLeader := m.propose
+	identify := c.writer
 	if readOnly {
-		await, sender = m.confirmRead, c.sender
+		reachLeader = m.confirmRead
+		identify = c.sender
 	}
-	if err := await(ctx); err != nil {
+	if err := reachLeader(ctx); err != nil {
 		return nil, err
 	}
-	caller, err := sender(ctx, false)
+
+	caller, err := identify(ctx, false /* required */)
 	if err != nil {
 		return nil, err
 	}
-	if len(c.noSpace) > 0 && puts(r, c.rules.nestedQuota) {
+	if c.outOfSpace() && puts(r, c.rules.nestedQuota) {
 		return nil, rpctypes.ErrGRPCNoSpace
 	}
 	if err := authorize(caller); err != nil {
 		return nil, err
 	}
-	resp, err := c.commit(r, false)
+
+	resp, err := c.commit(r, false /* leaseEnded */)
 	if err != nil {
 		return nil, err
 	}
 	if err := m.awaitApplied(ctx); err != nil {
 		return nil, err
 	}
-	h := m.header()
-	h.Revision = resp.Header.Revision // later commits may have been applied while waiting
-	resp.Header = h
+
+	header := m.header()
+	header.Revision = resp.Header.Revision // later commits may have been applied while waiting
+	resp.Header = header
 	return resp, nil
 }
 
@@ -113,13 +129,15 @@ func (m *Member) read(ctx context.Context, r *pb.TxnRequest, authorize func(send
 	if err := m.awaitRunning(ctx); err != nil {
 		return nil, err
 	}
-	caller, err := m.cluster.sender(ctx, false)
+
+	caller, err := m.cluster.sender(ctx, false /* required */)
 	if err != nil {
 		return nil, err
 	}
 	if err := authorize(caller); err != nil {
 		return nil, err
 	}
+
 	t := &txn{store: m.known(), rules: m.cluster.rules}
 	resp, err := t.do(r)
 	if err != nil {
@@ -134,22 +152,26 @@ func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Comp
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
-	caller, err := c.sender(ctx, false)
+
+	caller, err := c.sender(ctx, false /* required */)
 	if err != nil {
 		return nil, err
 	}
 	if err := caller.mayManage(); err != nil && c.rules.fullPermissions {
 		return nil, err
 	}
+
 	switch {
 	case r.Revision <= c.store.compacted:
 		return nil, rpctypes.ErrGRPCCompacted
 	case r.Revision > c.store.revision:
 		return nil, rpctypes.ErrGRPCFutureRev
 	}
+
 	c.store.compact(r.Revision)
 	if err := m.awaitApplied(ctx); err != nil {
 		return nil, err
@@ -161,6 +183,8 @@ func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Comp
 func (c *Cluster) Delete(key string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	op := deleteOp(&pb.DeleteRangeRequest{Key: []byte(key)})
-	c.commit(&pb.TxnRequest{Success: []*pb.RequestOp{op}}, false) // deletions cannot fail
+	r := &pb.TxnRequest{Success: []*pb.RequestOp{op}}
+	c.commit(r, false /* leaseEnded */) // deletions cannot fail
 }

@@ -19,7 +19,7 @@ type tree struct {
 }
 
 func newTree(left *tree, kv *mvccpb.KeyValue, right *tree) *tree {
-	return &tree{left, kv, right, left.len() + 1 + right.len()}
+	return &tree{left: left, kv: kv, right: right, size: left.len() + 1 + right.len()}
 }
 
 func (t *tree) len() int {
@@ -49,6 +49,7 @@ func (t *tree) with(kv *mvccpb.KeyValue) *tree {
 	if t == nil {
 		return newTree(nil, kv, nil)
 	}
+
 	switch order := bytes.Compare(kv.Key, t.kv.Key); {
 	case order < 0:
 		return balanced(t.left.with(kv), t.kv, t.right)
@@ -63,6 +64,7 @@ func (t *tree) without(key []byte) *tree {
 	if t == nil {
 		return nil
 	}
+
 	switch order := bytes.Compare(key, t.kv.Key); {
 	case order < 0:
 		return balanced(t.left.without(key), t.kv, t.right)
@@ -71,6 +73,8 @@ func (t *tree) without(key []byte) *tree {
 	case t.right == nil:
 		return t.left
 	}
+
+	// The key is at the root, and the next higher key takes its place.
 	next := t.right
 	for next.left != nil {
 		next = next.left
@@ -95,13 +99,18 @@ func balanced(left *tree, kv *mvccpb.KeyValue, right *tree) *tree {
 		if inner.weight() < doubleRotation*outer.weight() {
 			return newTree(newTree(left, kv, inner), right.kv, outer)
 		}
-		return newTree(newTree(left, kv, inner.left), inner.kv, newTree(inner.right, right.kv, outer))
+		newLeft := newTree(left, kv, inner.left)
+		newRight := newTree(inner.right, right.kv, outer)
+		return newTree(newLeft, inner.kv, newRight)
+
 	case left.weight() > maxImbalance*right.weight():
 		inner, outer := left.right, left.left
 		if inner.weight() < doubleRotation*outer.weight() {
 			return newTree(outer, left.kv, newTree(inner, kv, right))
 		}
-		return newTree(newTree(outer, left.kv, inner.left), inner.kv, newTree(inner.right, kv, right))
+		newLeft := newTree(outer, left.kv, inner.left)
+		newRight := newTree(inner.right, kv, right)
+		return newTree(newLeft, inner.kv, newRight)
 	}
 	return newTree(left, kv, right)
 }
@@ -143,5 +152,12 @@ func (t *tree) walk(s span, yield func(*mvccpb.KeyValue) bool) bool {
 	case bytes.Compare(t.kv.Key, s.key) < 0:
 		return t.right.walk(s, yield)
 	}
-	return t.left.walk(s, yield) && s.has(t.kv.Key) && yield(t.kv) && t.right.walk(s, yield)
+
+	if !t.left.walk(s, yield) {
+		return false
+	}
+	if !s.has(t.kv.Key) {
+		return false // past the end of the span
+	}
+	return yield(t.kv) && t.right.walk(s, yield)
 }

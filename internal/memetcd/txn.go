@@ -28,9 +28,11 @@ func (t *txn) do(r *pb.TxnRequest) (*pb.TxnResponse, error) {
 	if err := t.check(r); err != nil {
 		return nil, err
 	}
+
 	resp := t.run(r)
 	t.setPrevious()
 	resp.Header.Revision = t.revision()
+
 	t.store.history = append(t.store.history, t.changes...)
 	t.store.revision = resp.Header.Revision
 	return resp, nil
@@ -44,8 +46,14 @@ func (t *txn) revision() int64 {
 	return t.store.revision
 }
 
+// header returns the header for the response to one operation.
+func (t *txn) header() *pb.ResponseHeader { return &pb.ResponseHeader{Revision: t.revision()} }
+
+// compareAll evaluates the comparisons of a transaction and of the nested ones that it selects.
 func (t *txn) compareAll(r *pb.TxnRequest) {
-	t.succeeded[r] = !slices.ContainsFunc(r.Compare, func(c *pb.Compare) bool { return !t.holds(c) })
+	fails := func(c *pb.Compare) bool { return !t.holds(c) }
+	t.succeeded[r] = !slices.ContainsFunc(r.Compare, fails)
+
 	for _, op := range t.branch(r) {
 		if nested := op.GetRequestTxn(); nested != nil {
 			t.compareAll(nested)
@@ -70,7 +78,11 @@ func (t *txn) holds(c *pb.Compare) bool {
 		}
 		empty = false
 	}
-	return !empty || c.Target != pb.Compare_VALUE && compare(c, &mvccpb.KeyValue{})
+
+	if empty {
+		return c.Target != pb.Compare_VALUE && compare(c, &mvccpb.KeyValue{})
+	}
+	return true
 }
 
 func compare(c *pb.Compare, kv *mvccpb.KeyValue) bool {
@@ -87,6 +99,7 @@ func compare(c *pb.Compare, kv *mvccpb.KeyValue) bool {
 	case pb.Compare_LEASE:
 		order = cmp.Compare(kv.Lease, c.GetLease())
 	}
+
 	switch c.Result {
 	case pb.Compare_EQUAL:
 		return order == 0
@@ -141,28 +154,31 @@ func (t *txn) checkPut(p *pb.PutRequest) error {
 func (t *txn) run(r *pb.TxnRequest) *pb.TxnResponse {
 	resp := &pb.TxnResponse{Header: &pb.ResponseHeader{}, Succeeded: t.succeeded[r]}
 	for _, op := range t.branch(r) {
-		done := &pb.ResponseOp{}
+		result := &pb.ResponseOp{}
 		switch op := op.Request.(type) {
 		case *pb.RequestOp_RequestTxn:
-			done.Response = &pb.ResponseOp_ResponseTxn{ResponseTxn: t.run(op.RequestTxn)}
+			result.Response = &pb.ResponseOp_ResponseTxn{ResponseTxn: t.run(op.RequestTxn)}
 		case *pb.RequestOp_RequestRange:
-			done.Response = &pb.ResponseOp_ResponseRange{ResponseRange: t.get(op.RequestRange)}
+			result.Response = &pb.ResponseOp_ResponseRange{ResponseRange: t.get(op.RequestRange)}
 		case *pb.RequestOp_RequestPut:
-			done.Response = &pb.ResponseOp_ResponsePut{ResponsePut: t.put(op.RequestPut)}
+			result.Response = &pb.ResponseOp_ResponsePut{ResponsePut: t.put(op.RequestPut)}
 		case *pb.RequestOp_RequestDeleteRange:
-			done.Response = &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: t.delete(op.RequestDeleteRange)}
+			result.Response = &pb.ResponseOp_ResponseDeleteRange{ResponseDeleteRange: t.delete(op.RequestDeleteRange)}
 		}
-		resp.Responses = append(resp.Responses, done)
+		resp.Responses = append(resp.Responses, result)
 	}
 	return resp
 }
 
 func (t *txn) get(r *pb.RangeRequest) *pb.RangeResponse {
-	keys, s := t.store.keys, span{r.Key, r.RangeEnd}
+	keys := t.store.keys
+	wanted := span{r.Key, r.RangeEnd}
 	if r.Revision > 0 { // always earlier than this transaction's own writes
-		keys = undo(undo(keys, t.changes, s), t.store.since(r.Revision+1), s)
+		keys = undo(keys, t.changes, wanted)
+		keys = undo(keys, t.store.since(r.Revision+1), wanted)
 	}
-	resp := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: t.revision()}, Count: int64(keys.count(s))}
+
+	resp := &pb.RangeResponse{Header: t.header(), Count: int64(keys.count(wanted))}
 	if !r.CountOnly {
 		resp.Kvs, resp.More = selectKeys(keys, r, t.rules)
 	}
@@ -171,9 +187,16 @@ func (t *txn) get(r *pb.RangeRequest) *pb.RangeResponse {
 
 func (t *txn) put(r *pb.PutRequest) *pb.PutResponse {
 	old := t.store.keys.get(r.Key)
-	kv := &mvccpb.KeyValue{Key: r.Key, Value: r.Value, Lease: r.Lease, Version: 1, CreateRevision: t.store.revision + 1}
+	kv := &mvccpb.KeyValue{
+		Key:            r.Key,
+		Value:          r.Value,
+		Lease:          r.Lease,
+		Version:        1,
+		CreateRevision: t.store.revision + 1,
+	}
 	if old != nil {
-		kv.CreateRevision, kv.Version = old.CreateRevision, old.Version+1
+		kv.CreateRevision = old.CreateRevision
+		kv.Version = old.Version + 1
 		if r.IgnoreValue {
 			kv.Value = old.Value
 		}
@@ -181,9 +204,11 @@ func (t *txn) put(r *pb.PutRequest) *pb.PutResponse {
 			kv.Lease = old.Lease
 		}
 	}
+
 	t.change(putEvent, kv, old)
 	t.store.keys = t.store.keys.with(kv)
-	resp := &pb.PutResponse{Header: &pb.ResponseHeader{Revision: t.revision()}}
+
+	resp := &pb.PutResponse{Header: t.header()}
 	if r.PrevKv {
 		resp.PrevKv = old
 	}
@@ -196,18 +221,21 @@ func (t *txn) delete(r *pb.DeleteRangeRequest) *pb.DeleteRangeResponse {
 		t.change(deleteEvent, &mvccpb.KeyValue{Key: kv.Key}, kv)
 		t.store.keys = t.store.keys.without(kv.Key)
 	}
-	resp := &pb.DeleteRangeResponse{Header: &pb.ResponseHeader{Revision: t.revision()}, Deleted: int64(len(kvs))}
+
+	resp := &pb.DeleteRangeResponse{Header: t.header(), Deleted: int64(len(kvs))}
 	if r.PrevKv {
 		resp.PrevKvs = kvs
 	}
 	return resp
 }
 
+// change records a write, and stamps kv with the transaction's revision.
 func (t *txn) change(kind mvccpb.Event_EventType, kv, before *mvccpb.KeyValue) {
 	kv.ModRevision = t.store.revision + 1
 	t.changes = append(t.changes, change{kind: kind, kv: kv, before: before})
 }
 
+// setPrevious records in each change what its key was before the whole transaction.
 func (t *txn) setPrevious() {
 	previous := map[string]*mvccpb.KeyValue{}
 	for i, c := range t.changes {
