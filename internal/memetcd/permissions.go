@@ -14,11 +14,13 @@ func (c *Cluster) mayDo(caller sender, r *pb.TxnRequest) error {
 	if caller.mayDoAll() {
 		return nil
 	}
+
 	for _, cmp := range r.Compare {
 		if err := caller.mayRead(cmp.Key, cmp.RangeEnd); err != nil {
 			return err
 		}
 	}
+
 	for _, ops := range [][]*pb.RequestOp{r.Success, r.Failure} {
 		for _, op := range ops {
 			if err := c.mayDoOp(caller, op); err != nil {
@@ -35,13 +37,16 @@ func (c *Cluster) mayDoOp(caller sender, op *pb.RequestOp) error {
 		if c.rules.fullPermissions {
 			return c.mayDo(caller, op.RequestTxn)
 		}
+
 	case *pb.RequestOp_RequestRange:
 		return caller.mayRead(op.RequestRange.Key, op.RequestRange.RangeEnd)
+
 	case *pb.RequestOp_RequestPut:
 		if c.rules.txnPutPermissions {
 			return c.mayPut(caller, op.RequestPut)
 		}
 		return caller.mayWrite(op.RequestPut.Key, nil)
+
 	case *pb.RequestOp_RequestDeleteRange:
 		d := op.RequestDeleteRange
 		if d.PrevKv {
@@ -71,6 +76,14 @@ func (c *Cluster) mayPut(caller sender, p *pb.PutRequest) error {
 	return nil
 }
 
+// mayWatch returns an error unless the sender may watch a span.
+func (c *Cluster) mayWatch(caller sender, wanted span) error {
+	if wanted.isOpen() && !c.rules.fullWatchPermissions {
+		return caller.mayRead(wanted.key, nil) // older versions check only the first key
+	}
+	return caller.mayRead(wanted.key, wanted.end)
+}
+
 func (s sender) mayDoAll() bool { return s.exempt || slices.Contains(s.users.roles[s.name], root) }
 
 // mayManage returns an error unless the sender may change users and roles.
@@ -85,11 +98,11 @@ func (s sender) mayManage() error {
 }
 
 func (s sender) mayRead(key, end []byte) error {
-	return s.may(span{key, end}, func(r permission) bool { return r.read })
+	return s.may(span{key, end}, func(p permission) bool { return p.read })
 }
 
 func (s sender) mayWrite(key, end []byte) error {
-	return s.may(span{key, end}, func(r permission) bool { return r.write })
+	return s.may(span{key, end}, func(p permission) bool { return p.write })
 }
 
 func (s sender) mayReadAll(l *lease) error { return s.mayAll(l, s.mayRead) }
@@ -102,6 +115,7 @@ func (s sender) mayAll(l *lease, may func(key, end []byte) error) error {
 	if s.mayDoAll() {
 		return nil
 	}
+
 	for key := range l.keys {
 		if err := may([]byte(key), nil); err != nil {
 			return err
@@ -118,34 +132,39 @@ func (s sender) may(wanted span, kind func(permission) bool) error {
 	case s.name == "":
 		return rpctypes.ErrGRPCUserEmpty
 	}
+
 	var spans []span
 	for _, role := range s.users.roles[s.name] {
-		for _, r := range s.users.permissions[role] {
-			if kind(r) {
-				spans = append(spans, r.span)
+		for _, p := range s.users.permissions[role] {
+			if kind(p) {
+				spans = append(spans, p.span)
 			}
 		}
 	}
+
 	if !covered(wanted, spans) {
 		return rpctypes.ErrGRPCPermissionDenied
 	}
 	return nil
 }
 
-// covered reports whether every key in wanted is in one of the spans in by.
-func covered(wanted span, by []span) bool {
-	from := wanted.key
+// covered reports whether every key in wanted is in one of the granted spans.
+func covered(wanted span, granted []span) bool {
+	from := wanted.key // the lowest key that isn't known to be covered
 	for {
-		i := slices.IndexFunc(by, func(s span) bool { return s.has(from) })
-		switch {
-		case i < 0:
+		i := slices.IndexFunc(granted, func(s span) bool { return s.has(from) })
+		if i < 0 {
 			return false
-		case wanted.isKey() || by[i].isOpen():
+		}
+		match := granted[i]
+		if wanted.isKey() || match.isOpen() {
 			return true
-		case by[i].isKey():
+		}
+
+		if match.isKey() {
 			from = append(bytes.Clone(from), 0) // the next key
-		default:
-			from = by[i].end
+		} else {
+			from = match.end
 		}
 		if !wanted.isOpen() && bytes.Compare(from, wanted.end) >= 0 {
 			return true

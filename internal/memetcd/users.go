@@ -16,7 +16,7 @@ import (
 // role that has every permission.
 const root = "root"
 
-// users is a cluster's authentication and RBAC state.
+// users is a cluster's authentication and RBAC state. Its fields are guarded by Cluster.mu.
 type users struct {
 	enabled     bool // authentication is enabled
 	passwords   map[string]string
@@ -31,19 +31,33 @@ type users struct {
 	backup     int               // the value of issued in the restored snapshot
 }
 
+// The types of permission other than READWRITE. The names of etcd's own constants vary by version.
+const (
+	permReadOnly  = 0
+	permWriteOnly = 1
+)
+
 type permission struct {
 	span        span
 	read, write bool
 }
 
 func newUsers() *users {
-	return &users{passwords: map[string]string{}, roles: map[string][]string{}, permissions: map[string][]permission{}, authTokens: map[string]string{}}
+	return &users{
+		passwords:   map[string]string{},
+		roles:       map[string][]string{},
+		permissions: map[string][]permission{},
+		authTokens:  map[string]string{},
+	}
 }
 
 // clone returns a copy of u without the auth tokens.
 func (u *users) clone() *users {
 	c := newUsers()
-	c.enabled, c.passwords, c.issued = u.enabled, maps.Clone(u.passwords), u.issued
+	c.enabled = u.enabled
+	c.passwords = maps.Clone(u.passwords)
+	c.issued = u.issued
+
 	for user, roles := range u.roles {
 		c.roles[user] = slices.Clone(roles)
 	}
@@ -56,7 +70,9 @@ func (u *users) clone() *users {
 // restoreOver prepares u, which comes from a snapshot, to take the place of replaced, and returns
 // u. Auth tokens issued since the snapshot are then ahead of the restored cluster.
 func (u *users) restoreOver(replaced *users) *users {
-	u.backup, u.ahead, u.issued = u.issued, replaced.issued, replaced.issued
+	u.backup = u.issued
+	u.ahead = replaced.issued
+	u.issued = replaced.issued
 	return u
 }
 
@@ -64,8 +80,14 @@ func (u *users) restoreOver(replaced *users) *users {
 // doesn't reject such a token. Instead, it waits until it reaches the Raft index in the token,
 // which may take days.
 func (u *users) isAhead(token string) bool {
-	number, err := strconv.Atoi(token[strings.LastIndex(token, ".")+1:])
+	suffix := token[strings.LastIndex(token, ".")+1:]
+	number, err := strconv.Atoi(suffix)
 	return err == nil && u.backup < number && number <= u.ahead
+}
+
+// logOut invalidates a user's auth tokens.
+func (u *users) logOut(name string) {
+	maps.DeleteFunc(u.authTokens, func(_, user string) bool { return user == name })
 }
 
 // Password returns a user's current password.
@@ -75,21 +97,24 @@ func (c *Cluster) Password(user string) string {
 	return c.users.passwords[user]
 }
 
-// manage applies a request that changes users or roles.
+// manage applies a request that changes users or roles. It acquires Cluster.mu.
 func (m *Member) manage(ctx context.Context, change func(*users) error) (*pb.ResponseHeader, error) {
 	c := m.cluster
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err := m.awaitLeader(ctx); err != nil {
 		return nil, err
 	}
-	caller, err := c.writer(ctx, false)
+
+	caller, err := c.writer(ctx, false /* required */)
 	if err != nil {
 		return nil, err
 	}
 	if err := caller.mayManage(); err != nil {
 		return nil, err
 	}
+
 	if err := change(c.users); err != nil {
 		return nil, err
 	}
@@ -97,144 +122,158 @@ func (m *Member) manage(ctx context.Context, change func(*users) error) (*pb.Res
 }
 
 func (m *Member) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*pb.AuthEnableResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if _, exists := u.passwords[root]; !exists {
 			return rpctypes.ErrGRPCRootUserNotExist
 		}
 		if !slices.Contains(u.roles[root], root) {
 			return rpctypes.ErrGRPCRootRoleNotExist
 		}
+
 		u.enabled = true
 		return nil
 	})
-	return &pb.AuthEnableResponse{Header: h}, err
+	return &pb.AuthEnableResponse{Header: header}, err
 }
 
 func (m *Member) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		u.enabled = false
 		clear(u.authTokens)
 		return nil
 	})
-	return &pb.AuthDisableResponse{Header: h}, err
+	return &pb.AuthDisableResponse{Header: header}, err
 }
 
 func (m *Member) UserAdd(ctx context.Context, r *pb.AuthUserAddRequest) (*pb.AuthUserAddResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if r.Name == "" {
 			return rpctypes.ErrGRPCUserEmpty
 		}
 		if _, exists := u.passwords[r.Name]; exists {
 			return rpctypes.ErrGRPCUserAlreadyExist
 		}
+
 		u.passwords[r.Name] = r.Password
 		return nil
 	})
-	return &pb.AuthUserAddResponse{Header: h}, err
+	return &pb.AuthUserAddResponse{Header: header}, err
 }
 
 // UserChangePassword changes a user's password and invalidates the user's auth tokens.
 func (m *Member) UserChangePassword(ctx context.Context, r *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if _, exists := u.passwords[r.Name]; !exists {
 			return rpctypes.ErrGRPCUserNotFound
 		}
+
 		u.passwords[r.Name] = r.Password
-		maps.DeleteFunc(u.authTokens, func(_, user string) bool { return user == r.Name })
+		u.logOut(r.Name)
 		return nil
 	})
-	return &pb.AuthUserChangePasswordResponse{Header: h}, err
+	return &pb.AuthUserChangePasswordResponse{Header: header}, err
 }
 
 func (m *Member) UserList(ctx context.Context, _ *pb.AuthUserListRequest) (*pb.AuthUserListResponse, error) {
 	var names []string
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		names = sortedKeys(u.passwords)
 		return nil
 	})
-	return &pb.AuthUserListResponse{Header: h, Users: names}, err
+	return &pb.AuthUserListResponse{Header: header, Users: names}, err
 }
 
 // UserDelete deletes a user and invalidates the user's auth tokens.
 func (m *Member) UserDelete(ctx context.Context, r *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if u.enabled && r.Name == root {
 			return rpctypes.ErrGRPCInvalidAuthMgmt
 		}
 		if _, exists := u.passwords[r.Name]; !exists {
 			return rpctypes.ErrGRPCUserNotFound
 		}
+
 		delete(u.passwords, r.Name)
 		delete(u.roles, r.Name)
-		maps.DeleteFunc(u.authTokens, func(_, user string) bool { return user == r.Name })
+		u.logOut(r.Name)
 		return nil
 	})
-	return &pb.AuthUserDeleteResponse{Header: h}, err
+	return &pb.AuthUserDeleteResponse{Header: header}, err
 }
 
 func (m *Member) UserGrantRole(ctx context.Context, r *pb.AuthUserGrantRoleRequest) (*pb.AuthUserGrantRoleResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if _, exists := u.passwords[r.User]; !exists {
 			return rpctypes.ErrGRPCUserNotFound
 		}
 		if _, exists := u.permissions[r.Role]; !exists && r.Role != root {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
+
 		if !slices.Contains(u.roles[r.User], r.Role) {
 			u.roles[r.User] = append(u.roles[r.User], r.Role)
 		}
 		return nil
 	})
-	return &pb.AuthUserGrantRoleResponse{Header: h}, err
+	return &pb.AuthUserGrantRoleResponse{Header: header}, err
 }
 
 func (m *Member) RoleAdd(ctx context.Context, r *pb.AuthRoleAddRequest) (*pb.AuthRoleAddResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if r.Name == "" {
 			return rpctypes.ErrGRPCRoleEmpty
 		}
 		if _, exists := u.permissions[r.Name]; exists {
 			return rpctypes.ErrGRPCRoleAlreadyExist
 		}
+
 		u.permissions[r.Name] = nil
 		return nil
 	})
-	return &pb.AuthRoleAddResponse{Header: h}, err
+	return &pb.AuthRoleAddResponse{Header: header}, err
 }
 
 func (m *Member) RoleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		if _, exists := u.permissions[r.Name]; !exists {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
 		if r.Perm == nil {
 			return rpctypes.ErrGRPCPermissionNotGiven
 		}
-		// The permission types are READ (0), WRITE (1) and READWRITE (2). The names of etcd's
-		// constants vary by version.
-		granted := permission{span: span{r.Perm.Key, r.Perm.RangeEnd}, read: r.Perm.PermType != 1, write: r.Perm.PermType != 0}
-		u.permissions[r.Name] = append(without(u.permissions[r.Name], granted.span), granted)
+
+		granted := permission{
+			span:  span{r.Perm.Key, r.Perm.RangeEnd},
+			read:  r.Perm.PermType != permWriteOnly,
+			write: r.Perm.PermType != permReadOnly,
+		}
+		others := without(u.permissions[r.Name], granted.span)
+		u.permissions[r.Name] = append(others, granted)
 		return nil
 	})
-	return &pb.AuthRoleGrantPermissionResponse{Header: h}, err
+	return &pb.AuthRoleGrantPermissionResponse{Header: header}, err
 }
 
 func (m *Member) RoleRevokePermission(ctx context.Context, r *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
-	h, err := m.manage(ctx, func(u *users) error {
+	header, err := m.manage(ctx, func(u *users) error {
 		permissions, exists := u.permissions[r.Role]
 		if !exists {
 			return rpctypes.ErrGRPCRoleNotFound
 		}
-		left := without(permissions, span{r.Key, r.RangeEnd})
-		if len(left) == len(permissions) {
+
+		remaining := without(permissions, span{r.Key, r.RangeEnd})
+		if len(remaining) == len(permissions) {
 			return rpctypes.ErrGRPCPermissionNotGranted
 		}
-		u.permissions[r.Role] = left
+		u.permissions[r.Role] = remaining
 		return nil
 	})
-	return &pb.AuthRoleRevokePermissionResponse{Header: h}, err
+	return &pb.AuthRoleRevokePermissionResponse{Header: header}, err
 }
 
+// without returns a copy of permissions that lacks the one for exactly the span s.
 func without(permissions []permission, s span) []permission {
-	return slices.DeleteFunc(slices.Clone(permissions), func(r permission) bool { return bytes.Equal(r.span.key, s.key) && bytes.Equal(r.span.end, s.end) })
+	return slices.DeleteFunc(slices.Clone(permissions), func(p permission) bool {
+		return bytes.Equal(p.span.key, s.key) && bytes.Equal(p.span.end, s.end)
+	})
 }

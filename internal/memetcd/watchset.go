@@ -24,11 +24,13 @@ func (s *watchSet) add(w *watch) {
 	s.added++
 	w.serial = s.added
 	s.byID[w.id] = w
+
 	prefix := w.span.prefix()
 	if s.byPrefix[prefix] == nil {
 		s.byPrefix[prefix] = map[*watch]bool{}
 	}
 	s.byPrefix[prefix][w] = true
+
 	if i, found := slices.BinarySearch(s.lengths, len(prefix)); !found {
 		s.lengths = slices.Insert(s.lengths, i, len(prefix))
 	}
@@ -36,6 +38,7 @@ func (s *watchSet) add(w *watch) {
 
 func (s *watchSet) remove(w *watch) {
 	delete(s.byID, w.id)
+
 	prefix := w.span.prefix()
 	delete(s.byPrefix[prefix], w)
 	if len(s.byPrefix[prefix]) == 0 {
@@ -68,6 +71,7 @@ func (s span) prefix() string {
 	case s.isOpen():
 		return ""
 	}
+
 	n := 0
 	for n < len(s.key) && n < len(s.end) && s.key[n] == s.end[n] {
 		n++
