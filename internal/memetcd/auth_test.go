@@ -14,10 +14,15 @@ func TestMayAll_SkipsKeysWithoutAuthentication(t *testing.T) {
 	for i := range 10 {
 		l.keys[fmt.Sprint(i)] = true
 	}
+
 	for exempt, want := range map[bool]int{true: 0, false: len(l.keys)} {
 		checks := 0
 		caller := sender{users: newUsers(), name: "shop", exempt: exempt}
-		require.NoError(t, caller.mayAll(l, func(_, _ []byte) error { checks++; return nil }))
+		err := caller.mayAll(l, func(_, _ []byte) error {
+			checks++
+			return nil
+		})
+		require.NoError(t, err)
 		require.Equal(t, want, checks)
 	}
 }

@@ -16,9 +16,10 @@ import (
 // randomKey returns a short key from a small alphabet, so that keys often collide and share
 // prefixes.
 func randomKey(r *rand.Rand) []byte {
+	const alphabet = "\x00ab\xff"
 	key := make([]byte, 1+r.IntN(4))
 	for i := range key {
-		key[i] = "\x00ab\xff"[r.IntN(4)]
+		key[i] = alphabet[r.IntN(len(alphabet))]
 	}
 	return key
 }
@@ -28,7 +29,9 @@ func randomSpan(r *rand.Rand) span {
 	key := randomKey(r)
 	prefixEnd := bytes.Clone(key)
 	prefixEnd[len(key)-1]++
-	return span{key, [][]byte{nil, {0}, prefixEnd, randomKey(r)}[r.IntN(4)]}
+
+	ends := [][]byte{nil, {0}, prefixEnd, randomKey(r)}
+	return span{key, ends[r.IntN(len(ends))]}
 }
 
 // isBalanced reports whether every node has the right size and subtrees of similar weight.
@@ -36,25 +39,31 @@ func isBalanced(t *tree) bool {
 	if t == nil {
 		return true
 	}
+
 	left, right := t.left.weight(), t.right.weight()
-	return t.weight() == left+right && left <= 3*right && right <= 3*left &&
-		isBalanced(t.left) && isBalanced(t.right)
+	sizeMatches := t.weight() == left+right
+	similar := left <= 3*right && right <= 3*left
+	return sizeMatches && similar && isBalanced(t.left) && isBalanced(t.right)
 }
 
 func TestTree_MatchesMap(t *testing.T) {
+	const steps = 800
 	type version struct {
 		tree  *tree
 		model map[string]*mvccpb.KeyValue
 	}
+
 	for seed := range uint64(5) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		now := version{model: map[string]*mvccpb.KeyValue{}}
 		var past []version
-		for step := range 800 {
+
+		for step := range steps {
 			key := randomKey(r)
-			if r.IntN(800) > step { // the tree grows at first, and then shrinks
+			if r.IntN(steps) > step { // the tree grows at first, and then shrinks
 				kv := &mvccpb.KeyValue{Key: key, Version: int64(step)}
-				now.tree, now.model[string(key)] = now.tree.with(kv), kv
+				now.tree = now.tree.with(kv)
+				now.model[string(key)] = kv
 			} else {
 				now.tree = now.tree.without(key)
 				delete(now.model, string(key))
@@ -71,8 +80,10 @@ func TestTree_MatchesMap(t *testing.T) {
 						want = append(want, v.model[key])
 					}
 				}
+
 				where := fmt.Sprintf("seed %d, step %d, span %q", seed, step, s)
-				require.True(t, slices.Equal(want, slices.Collect(v.tree.in(s))), where)
+				got := slices.Collect(v.tree.in(s))
+				require.True(t, slices.Equal(want, got), where)
 				require.Equal(t, len(want), v.tree.count(s), where)
 				require.Same(t, v.model[string(s.key)], v.tree.get(s.key), where)
 				require.Equal(t, len(v.model), v.tree.len(), where)
@@ -91,6 +102,7 @@ func TestReads_VisitFewKeys(t *testing.T) {
 		_, err := m.Put(t.Context(), &pb.PutRequest{Key: key(i)})
 		require.NoError(t, err)
 	}
+
 	// A search for a bound continues to the key before it, and a limited read looks one key ahead.
 	needed := []int{499, 500, 501, 502, 899, 900}
 	var erase func(node *tree) (onPath bool)
@@ -98,6 +110,7 @@ func TestReads_VisitFewKeys(t *testing.T) {
 		if node == nil {
 			return false
 		}
+
 		left, right := erase(node.left), erase(node.right)
 		onPath := left || right ||
 			slices.ContainsFunc(needed, func(i int) bool { return bytes.Equal(node.kv.Key, key(i)) })

@@ -1,8 +1,6 @@
 package memetcd
 
 import (
-	"context"
-	"net"
 	"testing"
 	"testing/synctest"
 
@@ -12,16 +10,19 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/PumpkinSeed/locker/internal/memnet"
 )
 
 // connect serves a member over gRPC and returns a connection to it. Both are closed when the test
 // ends.
 func connect(t *testing.T, m *Member) *grpc.ClientConn {
-	l := bufconn.Listen(1 << 20)
-	t.Cleanup(m.Serve(l))
-	conn, err := grpc.NewClient("passthrough:///", grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return l.DialContext(ctx) }))
+	network := memnet.New()
+	stop := m.Serve(network.Listen(memnet.AnyAddress))
+	t.Cleanup(stop)
+
+	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
+	conn, err := grpc.NewClient("passthrough:///", plaintext, network.DialOption())
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return conn
@@ -31,11 +32,15 @@ func TestWatch_LagAndRestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t)
 		m, other := c.Members()[1], c.Members()[2]
+
 		stream, err := pb.NewWatchClient(connect(t, m)).Watch(t.Context())
 		require.NoError(t, err)
 		create := &pb.WatchCreateRequest{Key: []byte("a"), WatchId: 1}
-		require.NoError(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
-		received, ended := make(chan *pb.WatchResponse, 10), make(chan error, 1)
+		err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+		require.NoError(t, err)
+
+		received := make(chan *pb.WatchResponse, 10)
+		ended := make(chan error, 1)
 		go func() {
 			for {
 				r, err := stream.Recv()
@@ -54,6 +59,7 @@ func TestWatch_LagAndRestore(t *testing.T) {
 		hold(t, other, "a")
 		synctest.Wait()
 		require.Empty(t, received, "the member has not applied the changes yet")
+
 		m.Lag(false)
 		events := (<-received).Events
 		require.Len(t, events, 2)

@@ -21,6 +21,7 @@ func TestWatchSet_MatchesScan(t *testing.T) {
 			s.watches.remove(model[i])
 			model = slices.Delete(model, i, i+1)
 		}
+
 		for step, id := range r.Perm(200) {
 			w := &watch{id: int64(id), span: randomSpan(r), compacted: r.IntN(10) == 0}
 			s.watches.add(w)
@@ -33,15 +34,18 @@ func TestWatchSet_MatchesScan(t *testing.T) {
 			for i := range changes {
 				changes[i].kv = &mvccpb.KeyValue{Key: randomKey(r)}
 			}
+
 			for _, w := range model {
 				if !w.compacted {
 					s.reportLocked(w, changes)
 				}
 			}
 			want := s.take()
+
 			s.notifyLocked(changes)
 			require.Equal(t, want, s.take(), "seed %d, step %d", seed, step)
 		}
+
 		for len(model) > 0 {
 			remove(0)
 		}
@@ -57,6 +61,7 @@ func TestWatchSet_SkipsOtherLocks(t *testing.T) {
 		set.add(&watch{id: 2 * i, span: span{key: []byte(name)}})
 		set.add(&watch{id: 2*i + 1, span: span{[]byte(name + "/.waiting/"), []byte(name + "/.waiting0")}})
 	}
+
 	require.Len(t, slices.Collect(set.candidates([]byte("orders/007"))), 1)
 	require.Len(t, slices.Collect(set.candidates([]byte("orders/007/.waiting/1"))), 2)
 }
