@@ -30,7 +30,7 @@ type Link struct {
 	conns  sync.WaitGroup
 
 	mu      sync.Mutex // guards the fields below
-	faults  [2]fault
+	faults  [2]fault   // by Direction
 	refuse  bool
 	closed  bool
 	changed chan struct{} // closed and replaced when a fault changes
@@ -84,22 +84,24 @@ func (l *Link) Throttle(rate int, dirs ...Direction) { l.set(fault{rate: rate}, 
 func (l *Link) SwallowOpen() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for c := range l.open {
 		c.swallowAll = true
 	}
-	l.wake()
+	l.wakeLocked()
 }
 
 func (l *Link) set(f fault, dirs []Direction) {
 	if len(dirs) == 0 {
 		dirs = []Direction{ToServer, ToClient}
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, d := range dirs {
 		l.faults[d] = f
 	}
-	l.wake()
+	l.wakeLocked()
 }
 
 // Refuse resets every new connection immediately.
@@ -113,8 +115,9 @@ func (l *Link) Refuse() {
 func (l *Link) Cut() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for c := range l.open {
-		c.end(true)
+		c.closeLocked(true /* reset */)
 	}
 }
 
@@ -122,14 +125,17 @@ func (l *Link) Cut() {
 func (l *Link) Heal() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for c := range l.open {
 		if c.lost[ToServer] || c.lost[ToClient] {
-			c.end(true)
+			c.closeLocked(true /* reset */)
 		}
 		c.swallowAll = false
 	}
-	l.faults, l.refuse = [2]fault{}, false
-	l.wake()
+
+	l.faults = [2]fault{}
+	l.refuse = false
+	l.wakeLocked()
 }
 
 // Close resets all connections, rejects new ones, and waits for the link's goroutines to exit.
@@ -137,14 +143,15 @@ func (l *Link) Close() {
 	l.mu.Lock()
 	l.closed = true
 	for c := range l.open {
-		c.end(true)
+		c.closeLocked(true /* reset */)
 	}
 	l.mu.Unlock()
+
 	l.conns.Wait()
 }
 
-// wake makes every blocked packet recheck the faults. l.mu must be held.
-func (l *Link) wake() {
+// wakeLocked makes every blocked packet recheck the faults.
+func (l *Link) wakeLocked() {
 	close(l.changed)
 	l.changed = make(chan struct{})
 }
@@ -153,18 +160,21 @@ func (l *Link) wake() {
 func (l *Link) Serve(client *net.TCPConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	c := &conn{link: l, sockets: []*net.TCPConn{client}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	if l.refuse || l.closed {
-		c.end(true)
+		c.closeLocked(true /* reset */)
 		return
 	}
+
 	l.open[c] = struct{}{}
 	l.conns.Go(func() {
 		c.run(client)
+
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		c.end(false)
+		c.closeLocked(false /* reset */)
 		delete(l.open, c)
 	})
 }

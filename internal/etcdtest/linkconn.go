@@ -1,6 +1,7 @@
 package etcdtest
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"io"
@@ -35,8 +36,8 @@ type packet struct {
 	due  time.Time
 }
 
-// end closes the sockets, with a TCP reset if reset is true. link.mu must be held.
-func (c *conn) end(reset bool) {
+// closeLocked closes the sockets, with a TCP reset if reset is true.
+func (c *conn) closeLocked(reset bool) {
 	c.cancel()
 	for _, s := range c.sockets {
 		if reset {
@@ -50,17 +51,19 @@ func (c *conn) end(reset bool) {
 func (c *conn) reset() {
 	c.link.mu.Lock()
 	defer c.link.mu.Unlock()
-	c.end(true)
+	c.closeLocked(true /* reset */)
 }
 
 // run forwards data in both directions until both senders are done or the connection is reset.
 func (c *conn) run(client *net.TCPConn) {
-	var parts sync.WaitGroup
-	defer parts.Wait()
+	var tasks sync.WaitGroup
+	defer tasks.Wait()
 
-	up := make(chan packet, backlog)
-	parts.Go(func() { c.read(ToServer, client, up) })
-	first, ok := c.next(ToServer, up)
+	toServer := make(chan packet, backlog)
+	tasks.Go(func() { c.read(ToServer, client, toServer) })
+
+	// The target is dialed only once the client's first bytes get through.
+	first, ok := c.next(ToServer, toServer)
 	if !ok || first.err != nil {
 		c.reset()
 		return
@@ -70,60 +73,88 @@ func (c *conn) run(client *net.TCPConn) {
 		c.reset()
 		return
 	}
-	down := make(chan packet, backlog)
-	parts.Go(func() { c.read(ToClient, server, down) })
-	parts.Go(func() {
-		for p, ok := c.next(ToClient, down); ok && c.deliver(p, client); p, ok = c.next(ToClient, down) {
+
+	toClient := make(chan packet, backlog)
+	tasks.Go(func() { c.read(ToClient, server, toClient) })
+	tasks.Go(func() { c.forward(ToClient, toClient, client) })
+
+	open := c.deliver(first, server)
+	if open {
+		c.forward(ToServer, toServer, server)
+	}
+}
+
+// forward delivers the packets of one direction until its stream ends or the connection is closed.
+func (c *conn) forward(d Direction, queue <-chan packet, to *net.TCPConn) {
+	for {
+		p, ok := c.next(d, queue)
+		if !ok {
+			return
 		}
-	})
-	for p, ok := first, true; ok && c.deliver(p, server); p, ok = c.next(ToServer, up) {
+
+		open := c.deliver(p, to)
+		if !open {
+			return
+		}
 	}
 }
 
 // dial connects to the target. It returns nil if that fails or c has been closed meanwhile.
 func (c *conn) dial() *net.TCPConn {
-	s, err := new(net.Dialer).DialContext(c.ctx, "tcp", c.link.target)
+	var dialer net.Dialer
+	dialed, err := dialer.DialContext(c.ctx, "tcp", c.link.target)
 	if err != nil {
 		return nil
 	}
+	socket := dialed.(*net.TCPConn)
+
 	c.link.mu.Lock()
 	defer c.link.mu.Unlock()
+
 	if c.ctx.Err() != nil {
-		s.Close()
+		socket.Close()
 		return nil
 	}
-	c.sockets = append(c.sockets, s.(*net.TCPConn))
-	return s.(*net.TCPConn)
+	c.sockets = append(c.sockets, socket)
+	return socket
 }
 
 // read queues everything that arrives on a socket, including the end of the stream.
 func (c *conn) read(d Direction, from *net.TCPConn, queue chan<- packet) {
 	buf := make([]byte, maxPacket)
-	var busy time.Time // when throttled, the time until which earlier data occupies the link
+	var busyUntil time.Time // when throttled, the time until which earlier data occupies the link
 	for {
 		n, err := from.Read(buf)
+
 		c.link.mu.Lock()
 		f := c.link.faults[d]
 		c.link.mu.Unlock()
+
 		due := f.due()
 		if f.rate > 0 {
-			if busy.Before(due) {
-				busy = due
+			if busyUntil.Before(due) {
+				busyUntil = due
 			}
-			busy = busy.Add(time.Duration(n) * time.Second / time.Duration(f.rate))
-			due = busy
+			transmission := time.Duration(n) * time.Second / time.Duration(f.rate)
+			busyUntil = busyUntil.Add(transmission)
+			due = busyUntil
 		}
-		if n > 0 && !c.queue(queue, packet{data: append([]byte(nil), buf[:n]...), due: due}) {
-			return
+
+		if n > 0 {
+			queued := c.enqueue(queue, packet{data: bytes.Clone(buf[:n]), due: due})
+			if !queued {
+				return
+			}
 		}
 		if err != nil {
-			c.queue(queue, packet{err: err, due: due})
+			c.enqueue(queue, packet{err: err, due: due})
 			return
 		}
 	}
 }
 
-func (c *conn) queue(queue chan<- packet, p packet) bool {
+// enqueue blocks while the queue is full. It returns false if the connection is closed.
+func (c *conn) enqueue(queue chan<- packet, p packet) bool {
 	select {
 	case queue <- p:
 		return true
@@ -140,6 +171,7 @@ func (c *conn) next(d Direction, queue <-chan packet) (packet, bool) {
 	case <-c.ctx.Done():
 		return p, false
 	}
+
 	if wait := time.Until(p.due); wait > 0 {
 		timer := time.NewTimer(wait)
 		defer timer.Stop()
@@ -149,12 +181,9 @@ func (c *conn) next(d Direction, queue <-chan packet) (packet, bool) {
 			return p, false
 		}
 	}
+
 	for {
-		c.link.mu.Lock()
-		f, changed := c.link.faults[d], c.link.changed
-		c.lost[d] = c.lost[d] || f.swallow || c.swallowAll
-		passes := !f.hold && !c.lost[d]
-		c.link.mu.Unlock()
+		passes, changed := c.applyFault(d)
 		if passes {
 			return p, true
 		}
@@ -164,6 +193,20 @@ func (c *conn) next(d Direction, queue <-chan packet) (packet, bool) {
 			return p, false
 		}
 	}
+}
+
+// applyFault reports whether a packet that is due gets through now. It also returns a channel that
+// is closed when the faults change.
+func (c *conn) applyFault(d Direction) (passes bool, changed <-chan struct{}) {
+	c.link.mu.Lock()
+	defer c.link.mu.Unlock()
+
+	f := c.link.faults[d]
+	if f.swallow || c.swallowAll {
+		c.lost[d] = true // permanently, because a TCP stream can't continue after a gap
+	}
+	passes = !f.hold && !c.lost[d]
+	return passes, c.link.changed
 }
 
 // deliver writes a packet to the receiver's socket. It returns false if the stream has ended.
@@ -176,6 +219,7 @@ func (c *conn) deliver(p packet, to *net.TCPConn) bool {
 		c.reset()
 		return false
 	}
+
 	if _, err := to.Write(p.data); err != nil {
 		c.reset()
 		return false

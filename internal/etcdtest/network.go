@@ -65,7 +65,7 @@ var Partitions = map[string]func(n Network, ttl time.Duration){
 		time.Sleep(ttl / 2) // keepalives still go out
 		n.Hold(ToServer)
 		time.Sleep(ttl / 3)
-		n.Delay(0, ToClient)
+		n.Delay(0, ToClient) // replaces the hold, which releases the responses
 	},
 	"slow responses, then none": func(n Network, ttl time.Duration) {
 		n.Delay(ttl/9, ToClient)

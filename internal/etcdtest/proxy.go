@@ -19,24 +19,35 @@ type Proxy struct {
 func NewProxy(target string) (*Proxy, error) {
 	scheme, addr, found := strings.Cut(target, "://")
 	if !found {
-		scheme, addr = "http", target
+		scheme = "http"
+		addr = target
 	}
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, fmt.Errorf("proxy for %s: %w", target, err)
 	}
-	p := &Proxy{Link: NewLink(addr), scheme: scheme, listener: listener, done: make(chan struct{})}
-	go func() {
-		defer close(p.done)
-		for {
-			c, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			p.Serve(c.(*net.TCPConn))
-		}
-	}()
+
+	p := &Proxy{
+		Link:     NewLink(addr),
+		scheme:   scheme,
+		listener: listener,
+		done:     make(chan struct{}),
+	}
+	go p.accept()
 	return p, nil
+}
+
+// accept passes connections to the link until the listener is closed.
+func (p *Proxy) accept() {
+	defer close(p.done)
+	for {
+		c, err := p.listener.Accept()
+		if err != nil {
+			return
+		}
+		p.Serve(c.(*net.TCPConn))
+	}
 }
 
 // Addr returns the host:port that the proxy listens on.

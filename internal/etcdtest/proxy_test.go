@@ -1,9 +1,9 @@
 package etcdtest
 
 import (
-	"bytes"
 	"io"
 	"net"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -20,6 +20,7 @@ func newServer(t *testing.T) (address string, received <-chan string) {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
+
 	reads := make(chan string, 1000)
 	var serving sync.WaitGroup
 	serving.Go(func() {
@@ -28,21 +29,30 @@ func newServer(t *testing.T) (address string, received <-chan string) {
 			if err != nil {
 				return
 			}
-			serving.Go(func() {
-				defer conn.Close()
-				for buf := make([]byte, 1000); ; {
-					n, err := conn.Read(buf)
-					if err != nil {
-						return
-					}
-					reads <- string(buf[:n])
-					conn.Write(buf[:n])
-				}
-			})
+			serving.Go(func() { serveEcho(conn, reads) })
 		}
 	})
-	t.Cleanup(func() { listener.Close(); serving.Wait() })
+
+	t.Cleanup(func() {
+		listener.Close()
+		serving.Wait()
+	})
 	return listener.Addr().String(), reads
+}
+
+// serveEcho sends the data from each read both on reads and back to the client.
+func serveEcho(conn net.Conn, reads chan<- string) {
+	defer conn.Close()
+
+	buf := make([]byte, 1000)
+	for {
+		n, err := conn.Read(buf)
+		if err != nil {
+			return
+		}
+		reads <- string(buf[:n])
+		conn.Write(buf[:n])
+	}
 }
 
 // dial connects to a server through a new proxy.
@@ -51,6 +61,7 @@ func dial(t *testing.T, address string) (*Proxy, net.Conn) {
 	p, err := NewProxy(address)
 	require.NoError(t, err)
 	t.Cleanup(p.Close)
+
 	conn, err := net.Dial("tcp", p.Addr())
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
@@ -62,6 +73,7 @@ func exchange(t *testing.T, conn net.Conn, text string) {
 	t.Helper()
 	_, err := io.WriteString(conn, text)
 	require.NoError(t, err)
+
 	echo := make([]byte, len(text))
 	_, err = io.ReadFull(conn, echo)
 	require.NoError(t, err)
@@ -86,16 +98,20 @@ func TestFaults(t *testing.T) {
 			p, conn := dial(t, address)
 			exchange(t, conn, "a")
 			require.Equal(t, "a", Receive(t, received))
+
 			c.begin(p)
 			_, err := io.WriteString(conn, "b")
 			require.NoError(t, err)
 			if c.arrives {
 				require.Equal(t, "b", Receive(t, received))
 			}
+
+			// No echo gets through while the fault lasts.
 			require.NoError(t, conn.SetReadDeadline(time.Now().Add(50*time.Millisecond)))
 			_, err = conn.Read(make([]byte, 1))
 			require.ErrorContains(t, err, "timeout")
 			require.Empty(t, received)
+
 			p.Heal()
 			require.NoError(t, conn.SetReadDeadline(time.Time{}))
 			_, err = conn.Read(make([]byte, 1))
@@ -116,8 +132,9 @@ func TestSlowNetwork(t *testing.T) {
 			address, _ := newServer(t)
 			p, conn := dial(t, address)
 			begin(p)
+
 			began := time.Now()
-			exchange(t, conn, string(bytes.Repeat([]byte("x"), 50)))
+			exchange(t, conn, strings.Repeat("x", 50)) // a millisecond per byte when throttled
 			require.GreaterOrEqual(t, time.Since(began), least)
 		})
 	}
@@ -128,7 +145,9 @@ func TestDelay_Flow(t *testing.T) {
 	const delay = time.Hour
 	l := NewLink("")
 	l.Delay(delay)
-	c, queue := &conn{link: l, ctx: t.Context()}, make(chan packet, backlog)
+	c := &conn{link: l, ctx: t.Context()}
+	queue := make(chan packet, backlog)
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer listener.Close()
@@ -137,15 +156,18 @@ func TestDelay_Flow(t *testing.T) {
 	receiver, err := listener.Accept()
 	require.NoError(t, err)
 	defer receiver.Close()
+
 	var reading sync.WaitGroup
 	defer reading.Wait()
 	defer sender.Close()
 	reading.Go(func() { c.read(ToServer, receiver.(*net.TCPConn), queue) })
+
 	for range 8 {
 		_, err := io.WriteString(sender, "x")
 		require.NoError(t, err)
 		p := <-queue
 		require.LessOrEqual(t, time.Until(p.due), delay)
+
 		queue <- packet{data: p.data, due: p.due.Add(-delay)}
 		_, ok := c.next(ToServer, queue) // must return immediately, or the test takes an hour
 		require.True(t, ok)
