@@ -15,6 +15,29 @@ import (
 // process builds to its own hard link and then renames it into place, so that none ever runs or
 // replaces a partially written file.
 var build = sync.OnceValues(func() (program string, err error) {
+	root, err := repositoryRoot()
+	if err != nil {
+		return "", err
+	}
+	program, err = cachedProgram(root)
+	if err != nil {
+		return "", err
+	}
+
+	fresh := program + "." + strconv.Itoa(os.Getpid())
+	defer os.Remove(fresh)
+	os.Link(program, fresh) // lets go build skip linking if the cached binary is up to date
+
+	cmd := exec.Command("go", "build", "-C", filepath.Join(root, "tests"), "-o", fresh, "./cluster")
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		return "", fmt.Errorf("go build -C %s/tests ./cluster: %w\n%s", root, err, out)
+	}
+	return program, os.Rename(fresh, program)
+})
+
+// repositoryRoot returns the directory of the library's module.
+func repositoryRoot() (string, error) {
 	// runtime.Caller would report no directory in a binary that was built with -trimpath.
 	list := exec.Command("go", "list", "-m", "-f", "{{.Dir}}", "github.com/PumpkinSeed/locker")
 	list.Stderr = os.Stderr
@@ -22,22 +45,21 @@ var build = sync.OnceValues(func() (program string, err error) {
 	if err != nil {
 		return "", fmt.Errorf("find the repository: %w", err)
 	}
-	root := strings.TrimSpace(string(dir))
+	return strings.TrimSpace(string(dir)), nil
+}
+
+// cachedProgram returns the path for the cluster program of the clone in root, and creates its
+// directory.
+func cachedProgram(root string) (string, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		cache = os.TempDir()
 	}
-	cache = filepath.Join(cache, "locker-tests")
-	if err := os.MkdirAll(cache, 0o700); err != nil {
+	dir := filepath.Join(cache, "locker-tests")
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
-	program = filepath.Join(cache, fmt.Sprintf("cluster-%x", sha256.Sum256([]byte(root)))[:24])
-	fresh := program + "." + strconv.Itoa(os.Getpid())
-	defer os.Remove(fresh)
-	os.Link(program, fresh) // lets go build skip linking if the cached binary is up to date
 
-	if out, err := exec.Command("go", "build", "-C", filepath.Join(root, "tests"), "-o", fresh, "./cluster").CombinedOutput(); err != nil {
-		return "", fmt.Errorf("go build -C %s/tests ./cluster: %w\n%s", root, err, out)
-	}
-	return program, os.Rename(fresh, program)
-})
+	sum := sha256.Sum256([]byte(root))
+	return filepath.Join(dir, fmt.Sprintf("cluster-%x", sum[:8])), nil
+}

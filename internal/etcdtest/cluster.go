@@ -35,6 +35,7 @@ type Options struct {
 	Flags      []string      // extra etcd flags for every member
 }
 
+// args returns the arguments for the cluster program.
 func (o Options) args() []string {
 	var args []string
 	add := func(name, value string, isSet bool) {
@@ -42,6 +43,7 @@ func (o Options) args() []string {
 			args = append(args, "-"+name+"="+value)
 		}
 	}
+
 	add("members", strconv.Itoa(o.Members), o.Members != 0)
 	add("etcd", strings.Join(o.Etcd, ","), len(o.Etcd) != 0)
 	add("dir", o.Dir, o.Dir != "")
@@ -50,7 +52,9 @@ func (o Options) args() []string {
 	add("delay", o.Delay.String(), o.Delay != 0)
 	add("partitions", "true", o.Partitions)
 	add("split-http", "true", o.SplitHTTP)
-	return append(append(args, "--"), o.Flags...)
+
+	args = append(args, "--")
+	return append(args, o.Flags...)
 }
 
 // A Cluster is a running cluster of real etcd members on loopback ports, managed by the program in
@@ -83,33 +87,51 @@ type response struct {
 // which takes a minute or two the first time. The cluster stops when [Cluster.Close] is called or
 // this process exits, even if it is killed.
 func Start(ctx context.Context, opts Options) (*Cluster, error) {
+	c, err := launch(opts)
+	if err != nil {
+		return nil, fmt.Errorf("start cluster: %w", err)
+	}
+
+	// The program exits when its input is closed, which also ends the read.
+	stop := context.AfterFunc(ctx, func() { c.stdin.Close() })
+	ready, err := c.read()
+	canceled := !stop()
+	if canceled || err != nil {
+		ctxErr := ctx.Err()
+		closeErr := c.Close()
+		return nil, fmt.Errorf("start cluster: %w", errors.Join(ctxErr, err, closeErr))
+	}
+
+	c.endpoints = ready.Endpoints
+	c.plaintext = ready.Plaintext
+	c.metrics = ready.Metrics
+	c.dir = ready.Dir
+	return c, nil
+}
+
+// launch builds and starts the cluster program, without waiting for its members.
+func launch(opts Options) (*Cluster, error) {
 	program, err := build()
 	if err != nil {
-		return nil, fmt.Errorf("start cluster: %w", err)
+		return nil, err
 	}
-	c := &Cluster{cmd: exec.Command(program, opts.args()...), stderr: new(bytes.Buffer)}
-	c.cmd.Stderr = c.stderr
-	if c.stdin, err = c.cmd.StdinPipe(); err != nil {
-		return nil, fmt.Errorf("start cluster: %w", err)
-	}
-	stdout, err := c.cmd.StdoutPipe()
+
+	cmd := exec.Command(program, opts.args()...)
+	stderr := new(bytes.Buffer)
+	cmd.Stderr = stderr
+	stdin, err := cmd.StdinPipe()
 	if err != nil {
-		return nil, fmt.Errorf("start cluster: %w", err)
+		return nil, err
 	}
-	c.stdout = bufio.NewReader(stdout)
-	if err := c.cmd.Start(); err != nil {
-		return nil, fmt.Errorf("start cluster: %w", err)
+	stdout, err := cmd.StdoutPipe()
+	if err != nil {
+		return nil, err
 	}
-	stop := context.AfterFunc(ctx, func() { c.stdin.Close() })
-	up, err := c.read()
-	if !stop() || err != nil {
-		return nil, fmt.Errorf("start cluster: %w", errors.Join(ctx.Err(), err, c.Close()))
+
+	if err := cmd.Start(); err != nil {
+		return nil, err
 	}
-	c.endpoints = up.Endpoints
-	c.plaintext = up.Plaintext
-	c.metrics = up.Metrics
-	c.dir = up.Dir
-	return c, nil
+	return &Cluster{cmd: cmd, stderr: stderr, stdin: stdin, stdout: bufio.NewReader(stdout)}, nil
 }
 
 // New starts a cluster that is closed when the test ends.
@@ -119,6 +141,7 @@ func New(t testing.TB, opts Options) *Cluster {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {
 			t.Error(err)
@@ -130,7 +153,8 @@ func New(t testing.TB, opts Options) *Cluster {
 // Connect returns an etcd client that logs nothing and is closed when the test ends.
 func Connect(t testing.TB, endpoints []string) *clientv3.Client {
 	t.Helper()
-	cli, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: clientv3.NewCtxClient(context.Background()).GetLogger()})
+	nopLogger := clientv3.NewCtxClient(context.Background()).GetLogger()
+	cli, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Logger: nopLogger})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,8 +216,8 @@ func (c *Cluster) Join(members ...int) error { return c.do("join", members...) }
 // its index. It doesn't work while authentication is enabled, because etcd then doesn't reveal the
 // leader to unauthenticated clients.
 func (c *Cluster) Leader() (int, error) {
-	a, err := c.roundTrip("leader")
-	return a.Leader, err
+	resp, err := c.roundTrip("leader")
+	return resp.Leader, err
 }
 
 func (c *Cluster) do(verb string, members ...int) error {
@@ -208,14 +232,15 @@ func (c *Cluster) do(verb string, members ...int) error {
 func (c *Cluster) roundTrip(command string) (response, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if _, err := io.WriteString(c.stdin, command+"\n"); err != nil {
 		return response{}, fmt.Errorf("cluster: %s: %w", command, err)
 	}
-	a, err := c.read()
+	resp, err := c.read()
 	if err != nil {
 		return response{}, fmt.Errorf("cluster: %s: %w", command, err)
 	}
-	return a, nil
+	return resp, nil
 }
 
 func (c *Cluster) read() (response, error) {
@@ -223,22 +248,26 @@ func (c *Cluster) read() (response, error) {
 	if err != nil {
 		return response{}, fmt.Errorf("the cluster is gone: %w", err)
 	}
-	var a response
-	if err := json.Unmarshal(line, &a); err != nil {
+
+	var resp response
+	if err := json.Unmarshal(line, &resp); err != nil {
 		return response{}, fmt.Errorf("malformed response %q: %w", line, err)
 	}
-	if a.Error != "" {
-		return response{}, errors.New(a.Error)
+	if resp.Error != "" {
+		return response{}, errors.New(resp.Error)
 	}
-	return a, nil
+	return resp, nil
 }
 
 // Close stops the cluster and waits for its processes to exit.
 func (c *Cluster) Close() error {
 	c.stdin.Close()
+
 	// The members die with the cluster program, so it is safe to kill the program if it hangs.
-	timer := time.AfterFunc(30*time.Second, func() { c.cmd.Process.Kill() })
+	const gracePeriod = 30 * time.Second
+	timer := time.AfterFunc(gracePeriod, func() { c.cmd.Process.Kill() })
 	defer timer.Stop()
+
 	if err := c.cmd.Wait(); err != nil {
 		return fmt.Errorf("cluster: %w\n%s", err, c.stderr)
 	}

@@ -23,7 +23,11 @@ func EndpointsIn(variable string) []string {
 // etcdctl use a cluster. It must be a cluster that the tests started.
 func Variables(endpoints []string) []string {
 	list := strings.Join(endpoints, ",")
-	return []string{clusterVariable + "=" + list, "LOCKER_ENDPOINTS=" + list, "ETCDCTL_ENDPOINTS=" + list}
+	return []string{
+		clusterVariable + "=" + list,
+		"LOCKER_ENDPOINTS=" + list,
+		"ETCDCTL_ENDPOINTS=" + list,
+	}
 }
 
 // Confine replaces the developer's cluster and credentials in this process's environment with the
@@ -35,6 +39,7 @@ func Confine(endpoints []string) {
 			os.Unsetenv(name)
 		}
 	}
+
 	for _, entry := range Variables(endpoints) {
 		name, value, _ := strings.Cut(entry, "=")
 		os.Setenv(name, value)

@@ -16,11 +16,18 @@ import (
 // for tests that mostly wait. An explicit -parallel flag takes precedence.
 func Parallel(n int) {
 	flag.Parse()
-	given := false
-	flag.Visit(func(f *flag.Flag) { given = given || f.Name == "test.parallel" })
-	if !given {
-		flag.Set("test.parallel", strconv.Itoa(max(n, runtime.GOMAXPROCS(0))))
+	explicit := false
+	flag.Visit(func(f *flag.Flag) {
+		if f.Name == "test.parallel" {
+			explicit = true
+		}
+	})
+	if explicit {
+		return
 	}
+
+	n = max(n, runtime.GOMAXPROCS(0))
+	flag.Set("test.parallel", strconv.Itoa(n))
 }
 
 // Main runs a package's tests and exits. It fails if the tests leak goroutines. It hides the
@@ -33,10 +40,12 @@ func Main(m *testing.M) {
 // MainWithCluster is like [Main], but for tests that share a cluster. It starts one with three
 // members, unless a parent test has already started one, and stores the endpoints in *machines.
 func MainWithCluster(m *testing.M, machines *[]string) {
-	if *machines = Inherited(); len(*machines) > 0 {
+	*machines = Inherited()
+	if len(*machines) > 0 {
 		Confine(*machines)
 		exit(m.Run())
 	}
+
 	cluster, err := Start(context.Background(), Options{Members: 3})
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -44,6 +53,7 @@ func MainWithCluster(m *testing.M, machines *[]string) {
 	}
 	*machines = cluster.Endpoints()
 	Confine(*machines)
+
 	code := m.Run()
 	if err := cluster.Close(); err != nil {
 		fmt.Fprintln(os.Stderr, err)
@@ -52,20 +62,35 @@ func MainWithCluster(m *testing.M, machines *[]string) {
 	exit(code)
 }
 
-// exit exits with the tests' exit code, or with 1 if they passed but leaked goroutines. It waits up
-// to 10 s, because some goroutines may still be about to return.
+// exit exits with the tests' exit code, or with 1 if they passed but leaked goroutines.
 func exit(code int) {
-	for deadline := time.Now().Add(10 * time.Second); code == 0; time.Sleep(5 * time.Millisecond) {
-		left := otherGoroutines()
-		if len(left) == 0 {
-			break
-		}
-		if time.Now().After(deadline) {
-			fmt.Fprintf(os.Stderr, "FAIL: %d goroutines outlive the tests:\n\n%s\n", len(left), strings.Join(left, "\n\n"))
-			code = 1
-		}
+	if code != 0 {
+		os.Exit(code)
 	}
-	os.Exit(code)
+
+	if leaked := leakedGoroutines(); len(leaked) > 0 {
+		stacks := strings.Join(leaked, "\n\n")
+		fmt.Fprintf(os.Stderr, "FAIL: %d goroutines outlive the tests:\n\n%s\n", len(leaked), stacks)
+		os.Exit(1)
+	}
+	os.Exit(0)
+}
+
+// leakedGoroutines returns the stacks of the other goroutines that don't exit.
+func leakedGoroutines() []string {
+	const (
+		gracePeriod  = 10 * time.Second // some goroutines may still be about to return
+		pollInterval = 5 * time.Millisecond
+	)
+
+	deadline := time.Now().Add(gracePeriod)
+	for {
+		stacks := otherGoroutines()
+		if len(stacks) == 0 || time.Now().After(deadline) {
+			return stacks
+		}
+		time.Sleep(pollInterval)
+	}
 }
 
 // Goroutines returns the number of other goroutines. It stops the world to count them, whereas
@@ -75,16 +100,22 @@ func Goroutines() int { return len(otherGoroutines()) }
 // otherGoroutines returns the stacks of all goroutines except the caller's and the one that package
 // os/signal keeps running once it has been used.
 func otherGoroutines() (stacks []string) {
-	buf := make([]byte, 64<<10)
-	n := runtime.Stack(buf, true)
-	for ; n == len(buf); n = runtime.Stack(buf, true) {
-		buf = make([]byte, 2*len(buf))
-	}
-	// The first stack is the caller's.
-	for i, stack := range strings.Split(string(buf[:n]), "\n\n") {
-		if i > 0 && !strings.Contains(stack, "\nos/signal.loop()") {
+	others := allStacks()[1:]
+	for _, stack := range others {
+		if !strings.Contains(stack, "\nos/signal.loop()") {
 			stacks = append(stacks, stack)
 		}
 	}
 	return stacks
+}
+
+// allStacks returns the stack of every goroutine, starting with the caller's.
+func allStacks() []string {
+	for size := 64 << 10; ; size *= 2 {
+		buf := make([]byte, size)
+		n := runtime.Stack(buf, true /* all goroutines */)
+		if n < size {
+			return strings.Split(string(buf[:n]), "\n\n")
+		}
+	}
 }
