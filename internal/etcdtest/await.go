@@ -24,11 +24,14 @@ func Receive[T any](t testing.TB, ch <-chan T) T {
 // received even if limit is zero.
 func ReceiveWithin[T any](t testing.TB, ch <-chan T, limit time.Duration) (v T) {
 	t.Helper()
+
+	// With a limit of zero, a single select could pick the timer although a value is ready.
 	select {
 	case v = <-ch:
 		return v
 	default:
 	}
+
 	select {
 	case v = <-ch:
 	case <-time.After(limit):
@@ -57,13 +60,18 @@ func Eventually(t testing.TB, what string, cond func() bool) {
 // EventuallyWithin is like [Eventually], but with a custom timeout.
 func EventuallyWithin(t testing.TB, limit time.Duration, what string, cond func() bool) {
 	t.Helper()
-	for end := time.Now().Add(limit); !cond(); time.Sleep(2 * time.Millisecond) {
-		if time.Now().After(end) {
+	const pollInterval = 2 * time.Millisecond
+
+	deadline := time.Now().Add(limit)
+	for !cond() {
+		if time.Now().After(deadline) {
 			require.FailNow(t, "this never happened: "+what)
 		}
+		time.Sleep(pollInterval)
 	}
 }
 
+// names counts the calls to [NewName].
 var names atomic.Int64
 
 // NewName returns a lock name that no other test uses, in this or any other process.

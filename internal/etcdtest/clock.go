@@ -31,52 +31,73 @@ func (c Clock) Intercept(ctx context.Context, method string, req, reply any, cc 
 	if !ok || c.Ahead == 0 {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
+
 	err := invoke(ctx, method, c.request(txn), reply, cc, opts...)
-	if err == nil {
-		resp := reply.(*pb.TxnResponse)
-		resp.Responses = c.responses(resp.Responses)
+	if err != nil {
+		return err
 	}
-	return err
+
+	resp := reply.(*pb.TxnResponse)
+	resp.Responses = c.responses(resp.Responses)
+	return nil
 }
 
 // request returns a shifted copy of t, because the client may resend the original.
 func (c Clock) request(t *pb.TxnRequest) *pb.TxnRequest {
-	return &pb.TxnRequest{Compare: t.Compare, Success: c.operations(t.Success), Failure: c.operations(t.Failure)}
+	return &pb.TxnRequest{
+		Compare: t.Compare,
+		Success: c.operations(t.Success),
+		Failure: c.operations(t.Failure),
+	}
 }
 
 func (c Clock) operations(ops []*pb.RequestOp) []*pb.RequestOp {
-	changed := make([]*pb.RequestOp, len(ops))
+	shifted := make([]*pb.RequestOp, len(ops))
 	for i, op := range ops {
-		changed[i] = op
+		shifted[i] = op
 		if t := op.GetRequestTxn(); t != nil {
-			changed[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: c.request(t)}}
+			shifted[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: c.request(t)}}
 		}
 		if p := op.GetRequestPut(); p != nil && isJobKey(p.Key) {
 			put := &pb.PutRequest{Key: p.Key, Value: shift(p.Value, c.Ahead), Lease: p.Lease}
-			changed[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
+			shifted[i] = &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
 		}
 	}
-	return changed
+	return shifted
 }
 
 func (c Clock) responses(ops []*pb.ResponseOp) []*pb.ResponseOp {
-	changed := make([]*pb.ResponseOp, len(ops))
+	shifted := make([]*pb.ResponseOp, len(ops))
 	for i, op := range ops {
-		changed[i] = op
+		shifted[i] = op
 		if t := op.GetResponseTxn(); t != nil {
 			txn := &pb.TxnResponse{Header: t.Header, Succeeded: t.Succeeded, Responses: c.responses(t.Responses)}
-			changed[i] = &pb.ResponseOp{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: txn}}
+			shifted[i] = &pb.ResponseOp{Response: &pb.ResponseOp_ResponseTxn{ResponseTxn: txn}}
 		}
 		if r := op.GetResponseRange(); r != nil && len(r.Kvs) == 1 && isJobKey(r.Kvs[0].Key) {
-			kv := r.Kvs[0]
-			kv = &mvccpb.KeyValue{Key: kv.Key, Value: shift(kv.Value, -c.Ahead), Lease: kv.Lease,
-				CreateRevision: kv.CreateRevision, ModRevision: kv.ModRevision, Version: kv.Version}
-			changed[i] = &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: &pb.RangeResponse{
-				Header: r.Header, Kvs: []*mvccpb.KeyValue{kv}, More: r.More, Count: r.Count,
-			}}}
+			shifted[i] = &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: c.jobRead(r)}}
 		}
 	}
-	return changed
+	return shifted
+}
+
+// jobRead returns a shifted copy of a response that contains one job key.
+func (c Clock) jobRead(r *pb.RangeResponse) *pb.RangeResponse {
+	kv := r.Kvs[0]
+	shifted := &mvccpb.KeyValue{
+		Key:            kv.Key,
+		Value:          shift(kv.Value, -c.Ahead),
+		Lease:          kv.Lease,
+		CreateRevision: kv.CreateRevision,
+		ModRevision:    kv.ModRevision,
+		Version:        kv.Version,
+	}
+	return &pb.RangeResponse{
+		Header: r.Header,
+		Kvs:    []*mvccpb.KeyValue{shifted},
+		More:   r.More,
+		Count:  r.Count,
+	}
 }
 
 func isJobKey(key []byte) bool { return strings.Contains(string(key), "/.once") }

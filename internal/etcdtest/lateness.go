@@ -5,13 +5,17 @@ import "time"
 // Lateness starts measuring how late a busy machine wakes a goroutine through a timer and a
 // channel. The returned function stops the measurement and returns the worst delay.
 func Lateness() (worst func() time.Duration) {
-	stop, result := make(chan struct{}), make(chan time.Duration)
+	const interval = 5 * time.Millisecond
+	stop := make(chan struct{})
+	result := make(chan time.Duration)
+
 	go func() {
 		var worst time.Duration
 		for {
-			const wait = 5 * time.Millisecond
-			due, woken := time.Now().Add(wait), make(chan struct{})
-			time.AfterFunc(wait, func() { close(woken) })
+			due := time.Now().Add(interval)
+			woken := make(chan struct{})
+			time.AfterFunc(interval, func() { close(woken) })
+
 			select {
 			case <-woken:
 				worst = max(worst, time.Since(due))
@@ -21,6 +25,7 @@ func Lateness() (worst func() time.Duration) {
 			}
 		}
 	}()
+
 	return func() time.Duration {
 		close(stop)
 		return <-result

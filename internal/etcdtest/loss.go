@@ -11,23 +11,27 @@ type Loss struct {
 // FollowLoss tracks a held lock until done is closed, and then sends its [Loss] on the returned
 // channel. remaining returns how long the lock is certain to be held.
 func FollowLoss(done <-chan struct{}, remaining func() time.Duration) <-chan Loss {
+	const pollInterval = 5 * time.Millisecond
+
 	told := make(chan Loss, 1)
 	go func() {
-		poll := time.NewTicker(5 * time.Millisecond)
+		poll := time.NewTicker(pollInterval)
 		defer poll.Stop()
-		for l := (Loss{}); ; {
+
+		var latest time.Time
+		for {
 			select {
 			case <-done:
-				l.Told = time.Now()
-				told <- l
+				told <- Loss{Deadline: latest, Told: time.Now()}
 				return
 			case <-poll.C:
-				// Read the clock first, so that a delay can't make the deadline seem later than it
-				// is.
-				at := time.Now()
-				if left := remaining(); left > 0 && at.Add(left).After(l.Deadline) {
-					l.Deadline = at.Add(left)
-				}
+			}
+
+			// Read the clock first, so that a delay can't make the deadline seem later than it is.
+			now := time.Now()
+			left := remaining()
+			if deadline := now.Add(left); left > 0 && deadline.After(latest) {
+				latest = deadline
 			}
 		}
 	}()

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"strconv"
 	"strings"
@@ -25,11 +26,15 @@ func Metric(ctx context.Context, name string, endpoints ...string) (sum float64,
 
 func metricAt(ctx context.Context, endpoint, name string) (float64, error) {
 	all, err := Metrics(ctx, endpoint)
-	value, found := all[name]
-	if err == nil && !found {
-		err = errors.New("no such series")
+	if err != nil {
+		return 0, err
 	}
-	return value, err
+
+	value, found := all[name]
+	if !found {
+		return 0, errors.New("no such series")
+	}
+	return value, nil
 }
 
 // Metrics returns all series of the member at an endpoint, keyed by name and labels.
@@ -42,19 +47,31 @@ func Metrics(ctx context.Context, endpoint string) (map[string]float64, error) {
 		return nil, err
 	}
 	req.Close = true // an idle connection would distort tests that count open files
+
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return nil, err
 	}
 	defer resp.Body.Close()
-	all, lines := map[string]float64{}, bufio.NewScanner(resp.Body)
+	return parseMetrics(resp.Body)
+}
+
+// parseMetrics reads series in Prometheus's text format.
+func parseMetrics(r io.Reader) (map[string]float64, error) {
+	all := map[string]float64{}
+	lines := bufio.NewScanner(r)
 	for lines.Scan() {
 		line := lines.Text()
-		if i := strings.LastIndexByte(line, ' '); i > 0 && line[0] != '#' {
-			if all[line[:i]], err = strconv.ParseFloat(line[i+1:], 64); err != nil {
-				return nil, err
-			}
+		space := strings.LastIndexByte(line, ' ')
+		if space <= 0 || line[0] == '#' {
+			continue // a blank line or a comment
 		}
+
+		value, err := strconv.ParseFloat(line[space+1:], 64)
+		if err != nil {
+			return nil, err
+		}
+		all[line[:space]] = value
 	}
 	return all, lines.Err()
 }

@@ -19,6 +19,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// validity is how long a certificate is valid.
+const validity = time.Hour
+
 // An Authority is a certificate authority (CA).
 type Authority struct {
 	cert *x509.Certificate
@@ -30,15 +33,21 @@ func NewAuthority(t testing.TB) Authority {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(t, err)
+
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "authority"}, NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		SerialNumber:          big.NewInt(1),
+		Subject:               pkix.Name{CommonName: "authority"},
+		NotAfter:              time.Now().Add(validity),
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageCertSign,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	require.NoError(t, err)
+
 	cert, err := x509.ParseCertificate(der)
 	require.NoError(t, err)
-	return Authority{cert, key}
+	return Authority{cert: cert, key: key}
 }
 
 // Issue returns a certificate that is valid for both clients and servers. hosts defaults to
@@ -47,11 +56,15 @@ func (a Authority) Issue(t testing.TB, name string, hosts ...string) tls.Certifi
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(t, err)
+
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name}, NotAfter: time.Now().Add(time.Hour),
-		KeyUsage:    x509.KeyUsageDigitalSignature,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		SerialNumber: big.NewInt(time.Now().UnixNano()),
+		Subject:      pkix.Name{CommonName: name},
+		NotAfter:     time.Now().Add(validity),
+		KeyUsage:     x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
+
 	if len(hosts) == 0 {
 		hosts = []string{"127.0.0.1"}
 	}
@@ -62,6 +75,7 @@ func (a Authority) Issue(t testing.TB, name string, hosts ...string) tls.Certifi
 			template.DNSNames = append(template.DNSNames, host)
 		}
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, a.cert, key.Public(), a.key)
 	require.NoError(t, err)
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
@@ -84,6 +98,7 @@ func (a Authority) IssueFiles(t testing.TB, dir, name string) Files {
 	cert := a.Issue(t, name)
 	key, err := x509.MarshalPKCS8PrivateKey(cert.PrivateKey)
 	require.NoError(t, err)
+
 	return Files{
 		Cert: WritePEM(t, dir, "cert.pem", "CERTIFICATE", cert.Certificate[0]),
 		Key:  WritePEM(t, dir, "key.pem", "PRIVATE KEY", key),
@@ -95,7 +110,8 @@ func (a Authority) IssueFiles(t testing.TB, dir, name string) Files {
 func WritePEM(t testing.TB, dir, name, kind string, der []byte) string {
 	t.Helper()
 	path := filepath.Join(dir, name)
-	require.NoError(t, os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
+	data := pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der})
+	require.NoError(t, os.WriteFile(path, data, 0o600))
 	return path
 }
 
@@ -103,5 +119,10 @@ func WritePEM(t testing.TB, dir, name, kind string, der []byte) string {
 func (a Authority) ServerFlags(t testing.TB) []string {
 	t.Helper()
 	files := a.IssueFiles(t, t.TempDir(), "etcd")
-	return []string{"--cert-file=" + files.Cert, "--key-file=" + files.Key, "--trusted-ca-file=" + files.CA, "--client-cert-auth"}
+	return []string{
+		"--cert-file=" + files.Cert,
+		"--key-file=" + files.Key,
+		"--trusted-ca-file=" + files.CA,
+		"--client-cert-auth",
+	}
 }
