@@ -28,17 +28,21 @@ type failing struct {
 // onBoth runs a test against a real cluster and an in-memory one.
 func onBoth(t *testing.T, test func(*testing.T, failing)) {
 	t.Parallel()
+
 	t.Run("etcd", func(t *testing.T) {
 		t.Parallel()
 		c := etcdtest.New(t, etcdtest.Options{Partitions: true, Flags: Flags})
 		leader, err := c.Leader()
 		require.NoError(t, err)
 		follower := (leader + 1) % 3
+
 		test(t, failing{
-			dial(t, "etcd", strings.TrimPrefix(c.Endpoints()[follower], "http://")),
-			func() { require.NoError(t, c.Isolate(follower)) }, func() { require.NoError(t, c.Freeze(leader)) },
+			follower:        dial(t, "etcd", strings.TrimPrefix(c.Endpoints()[follower], "http://")),
+			isolateFollower: func() { require.NoError(t, c.Isolate(follower)) },
+			replaceLeader:   func() { require.NoError(t, c.Freeze(leader)) },
 		})
 	})
+
 	t.Run("memory", func(t *testing.T) {
 		t.Parallel()
 		l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -46,11 +50,17 @@ func onBoth(t *testing.T, test func(*testing.T, failing)) {
 		c := memetcd.New(memetcd.Config{Members: 3})
 		defer c.Close()
 		follower := c.Members()[1]
-		defer follower.Serve(l)()
-		test(t, failing{dial(t, "memory", l.Addr().String()), func() { follower.Isolate(true) }, func() {
-			c.Leader().Pause()
-			time.AfterFunc(memetcd.ElectionTime, c.ElectLeader)
-		}})
+		stop := follower.Serve(l)
+		defer stop()
+
+		test(t, failing{
+			follower:        dial(t, "memory", l.Addr().String()),
+			isolateFollower: func() { follower.Isolate(true) },
+			replaceLeader: func() {
+				c.Leader().Pause()
+				time.AfterFunc(memetcd.ElectionTime, c.ElectLeader)
+			},
+		})
 	})
 }
 
@@ -62,16 +72,19 @@ func TestRequireLeader(t *testing.T) {
 	onBoth(t, func(t *testing.T, c failing) {
 		ctx, cancel := context.WithTimeout(t.Context(), timeout)
 		defer cancel()
+
 		required := clientv3.WithRequireLeader(ctx)
 		watches, err := c.follower.watches.Watch(required)
 		require.NoError(t, err)
-		require.NoError(t, watches.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: read.Key}}}))
+		err = watches.Send(createWatch(&pb.WatchCreateRequest{Key: read.Key}))
+		require.NoError(t, err)
 		_, err = watches.Recv()
 		require.NoError(t, err)
 
 		c.isolateFollower()
 		_, err = watches.Recv()
 		require.Equal(t, text(rpctypes.ErrGRPCNoLeader), text(err))
+
 		_, err = c.follower.kv.Range(required, read)
 		require.Equal(t, text(rpctypes.ErrGRPCNoLeader), text(err))
 		_, err = c.follower.keepAlive(required, &pb.LeaseKeepAliveRequest{ID: 1})
@@ -102,6 +115,7 @@ func TestElection(t *testing.T) {
 		_, err = c.follower.kv.Range(ctx, read)
 		require.Equal(t, text(rpctypes.ErrGRPCLeaderChanged), text(err))
 		require.ErrorContains(t, <-written, "etcdserver: request timed out")
+
 		resp, err := c.follower.kv.Range(ctx, read)
 		require.NoError(t, err)
 		require.Empty(t, resp.Kvs)

@@ -31,27 +31,35 @@ func Compare(t *testing.T, endpoint string, sequences int) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	defer cancel()
+
 	etcd := dial(t, "etcd", strings.TrimPrefix(endpoint, "http://"))
 	status, err := etcd.maintenance.Status(ctx, &pb.StatusRequest{})
 	require.NoError(t, err)
-	p := &pair{t: t, ctx: ctx, real: etcd, memory: dial(t, "memory", serve(t, status.Version)), old: status.Version < "3.7"}
+	p := &pair{
+		t:      t,
+		ctx:    ctx,
+		real:   etcd,
+		memory: dial(t, "memory", serve(t, status.Version)),
+		old:    status.Version < "3.7",
+	}
 	p.addUsers()
-	requests := 0
+
 	for seed := range uint64(sequences) {
 		p.play(seed)
-		requests += requestsPerSequence
 	}
+
 	p.checkUsers()
 	p.checkLeasePermissions()
 	p.checkSizes()
 	p.checkExpiry()
-	t.Logf("etcd %s: %d sequences, %d requests", status.Version, sequences, requests)
+	t.Logf("etcd %s: %d sequences, %d requests", status.Version, sequences, sequences*requestsPerSequence)
 }
 
 // serve starts an in-memory etcd that runs until the test ends.
 func serve(t *testing.T, version string) (address string) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
+
 	cluster := memetcd.New(memetcd.Config{Version: version})
 	stop := cluster.Members()[0].Serve(l)
 	t.Cleanup(func() {
@@ -75,27 +83,43 @@ type pair struct {
 // if both returned an error.
 func (p *pair) do(user string, r proto.Message) proto.Message {
 	p.t.Helper()
-	want, err := p.real.do(p.ctx, user, r)
+	want, wantErr := p.real.do(p.ctx, user, r)
 	got, gotErr := p.memory.do(p.ctx, user, r)
 	require.NoError(p.t, p.ctx.Err())
-	if !p.sameError(err, gotErr) || err == nil && !proto.Equal(want, got) {
-		p.t.Fatalf("responses differ when %s sends %T\n%v\n\netcd:\n%v %v\n\nin memory:\n%v %v", user, r, r, want, text(err), got, text(gotErr))
+
+	errorsDiffer := !p.sameError(wantErr, gotErr)
+	responsesDiffer := wantErr == nil && !proto.Equal(want, got)
+	if errorsDiffer || responsesDiffer {
+		p.t.Fatalf("responses differ when %s sends %T\n%v\n\netcd:\n%v %v\n\nin memory:\n%v %v",
+			user, r, r, want, text(wantErr), got, text(gotErr))
 	}
-	if err != nil {
+	if wantErr != nil {
 		return nil
 	}
-	p.revision = max(p.revision, want.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader().GetRevision())
+
+	p.revision = max(p.revision, headerOf(want).GetRevision())
 	return want
 }
 
-// sameError reports whether two errors are equivalent. If a request is invalid in two ways, etcd
-// before 3.7 may report the other problem.
+// sameError reports whether two errors are equivalent.
 func (p *pair) sameError(a, b error) bool {
-	faults := []error{rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCLeaseNotFound, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCCompacted}
-	isFault := func(err error) bool {
-		return slices.ContainsFunc(faults, func(fault error) bool { return text(err) == text(fault) })
+	if text(a) == text(b) {
+		return true
 	}
-	return text(a) == text(b) || p.old && isFault(a) && isFault(b)
+
+	// If a request is invalid in two ways, etcd before 3.7 may report the other problem.
+	return p.old && isInapplicable(a) && isInapplicable(b)
+}
+
+// isInapplicable reports whether err says that an operation's key, lease or revision is missing.
+func isInapplicable(err error) bool {
+	reasons := []error{
+		rpctypes.ErrGRPCKeyNotFound,
+		rpctypes.ErrGRPCLeaseNotFound,
+		rpctypes.ErrGRPCFutureRev,
+		rpctypes.ErrGRPCCompacted,
+	}
+	return slices.ContainsFunc(reasons, func(reason error) bool { return text(err) == text(reason) })
 }
 
 // must is like do, but requires the request to succeed.
@@ -117,18 +141,22 @@ func (p *pair) play(seed uint64) {
 			p.t.Logf("failed in sequence %d", seed)
 		}
 	}()
+
 	g := newGenerator(seed, p)
-	p.begin(g, seed%2 == 1)
+	withAuth := seed%2 == 1
+	p.begin(g, withAuth)
+
 	w := p.watch(g.watcher)
 	for range requestsPerSequence {
-		if g.rand.IntN(15) == 0 {
+		if g.oneIn(15) {
 			w.create(g.watch())
 			continue
 		}
 		p.do(g.request())
 	}
 	w.finish()
-	if g.withAuth {
+
+	if withAuth {
 		p.disableAuth()
 	}
 }
@@ -137,16 +165,20 @@ func (p *pair) play(seed uint64) {
 // history of earlier sequences remains.
 func (p *pair) begin(g *generator, withAuth bool) {
 	p.t.Helper()
-	p.must(nobody, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
+	p.must(nobody, noSpaceAlarm(pb.AlarmRequest_DEACTIVATE))
 	for id := range int64(leases) {
 		p.do(nobody, &pb.LeaseRevokeRequest{ID: id + 1})
 	}
 	p.must(nobody, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-	if compacted := p.revision - int64(g.rand.IntN(100)); g.rand.IntN(2) == 0 && compacted > p.compacted {
+
+	// About half of the sequences start with a compaction at a recent revision.
+	compacted := p.revision - int64(g.rand.IntN(100))
+	if g.oneIn(2) && compacted > p.compacted {
 		p.must(nobody, &pb.CompactionRequest{Revision: compacted, Physical: true})
 		p.compacted = compacted
 	}
-	if g.withAuth = withAuth; withAuth {
+
+	if withAuth {
 		p.enableAuth()
 	}
 }

@@ -14,13 +14,21 @@ var keys = []string{"a", "b", "b/1", "b/2", "b/3", "c", "d"}
 // TTLs are so long that none expires.
 const leases = 4
 
+// Lease TTLs in seconds.
+const (
+	longTTL = 1000
+	maxTTL  = 9e9 // etcd rejects anything longer
+)
+
+// maxNesting is how many levels of transactions a random transaction may contain.
+const maxNesting = 2
+
 // A generator produces random requests. They depend only on the seed and on earlier responses.
 type generator struct {
-	rand     *rand.Rand
-	pair     *pair
-	withAuth bool
-	watcher  string // the user that opens watches
-	watches  int64
+	rand    *rand.Rand
+	pair    *pair
+	watcher string // the user that opens watches
+	watches int64  // how many watches have been given a new ID
 }
 
 func newGenerator(seed uint64, p *pair) *generator {
@@ -29,25 +37,37 @@ func newGenerator(seed uint64, p *pair) *generator {
 	return g
 }
 
-func (g *generator) user() string { return []string{root, guest, guest, guest, nobody}[g.rand.IntN(5)] }
+// oneIn returns true with a probability of 1/n.
+func (g *generator) oneIn(n int) bool { return g.rand.IntN(n) == 0 }
 
-func (g *generator) key() []byte { return []byte(keys[g.rand.IntN(len(keys))]) }
+// pick returns one of the choices at random.
+func pick[T any](g *generator, choices ...T) T { return choices[g.rand.IntN(len(choices))] }
+
+func (g *generator) user() string { return pick(g, root, guest, guest, guest, nobody) }
+
+func (g *generator) key() []byte { return []byte(pick(g, keys...)) }
 
 // end returns a range end, which may sort before the range's start. Half of the time it returns
 // nil, which selects a single key.
 func (g *generator) end() []byte {
-	return [][]byte{nil, nil, nil, []byte("b0"), []byte("c"), {0}}[g.rand.IntN(6)]
+	return pick(g, nil, nil, nil, []byte("b0"), []byte("c"), []byte{0})
 }
 
-func (g *generator) value() []byte { return []byte{byte('x' + g.rand.IntN(3))} }
+func (g *generator) value() []byte { return []byte(pick(g, "x", "y", "z")) }
 
 // revision returns 0, or a recent revision that may be compacted or slightly in the future.
 func (g *generator) revision() int64 {
-	if g.rand.IntN(3) > 0 {
+	if !g.oneIn(3) {
 		return 0
 	}
-	from := max(1, g.pair.compacted-2, g.pair.revision-60)
-	return from + g.rand.Int64N(g.pair.revision+3-from)
+
+	const (
+		maxAge    = 60 // revisions
+		overshoot = 2  // revisions beyond either end of the history
+	)
+	lowest := max(1, g.pair.compacted-overshoot, g.pair.revision-maxAge)
+	highest := g.pair.revision + overshoot
+	return lowest + g.rand.Int64N(highest-lowest+1)
 }
 
 // lease returns a random lease ID, which may be 0 for no lease, or one that is never granted.
@@ -57,22 +77,27 @@ func (g *generator) request() (user string, r proto.Message) {
 	return g.user(), g.message()
 }
 
+// message returns a request of any kind. Most are transactions.
 func (g *generator) message() proto.Message {
-	switch n := g.rand.IntN(40); n {
+	switch g.rand.IntN(40) {
 	case 0, 1:
-		return &pb.LeaseGrantRequest{ID: 1 + g.rand.Int64N(leases), TTL: 1000 + int64(g.rand.IntN(2))*9e9}
+		return &pb.LeaseGrantRequest{
+			ID:  1 + g.rand.Int64N(leases),
+			TTL: pick[int64](g, longTTL, maxTTL+longTTL),
+		}
 	case 2:
 		return &pb.LeaseRevokeRequest{ID: 1 + g.lease()}
 	case 3:
-		return &pb.LeaseTimeToLiveRequest{ID: g.lease(), Keys: g.rand.IntN(2) == 0}
+		return &pb.LeaseTimeToLiveRequest{ID: g.lease(), Keys: g.oneIn(2)}
 	case 4:
 		return &pb.LeaseLeasesRequest{}
 	case 5:
 		return &pb.LeaseKeepAliveRequest{ID: g.lease()}
 	case 6:
-		return &pb.AlarmRequest{Action: pb.AlarmRequest_AlarmAction(g.rand.IntN(3)), Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
+		action := pick(g, pb.AlarmRequest_GET, pb.AlarmRequest_ACTIVATE, pb.AlarmRequest_DEACTIVATE)
+		return noSpaceAlarm(action)
 	case 7, 8: // clear the alarm more often than it is raised
-		return &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1}
+		return noSpaceAlarm(pb.AlarmRequest_DEACTIVATE)
 	case 9, 10, 11:
 		return g.get()
 	case 12, 13, 14:
@@ -80,7 +105,7 @@ func (g *generator) message() proto.Message {
 	case 15:
 		return g.delete()
 	default:
-		return g.txn(2)
+		return g.txn(maxNesting)
 	}
 }
 
@@ -89,16 +114,26 @@ func (g *generator) txn(depth int) *pb.TxnRequest {
 	for range g.rand.IntN(3) {
 		t.Compare = append(t.Compare, g.compare())
 	}
-	for _, ops := range []*[]*pb.RequestOp{&t.Success, &t.Failure} {
-		for range g.rand.IntN(4) {
-			*ops = append(*ops, g.op(depth))
-		}
-	}
+	t.Success = g.branch(depth)
+	t.Failure = g.branch(depth)
 	return t
 }
 
+func (g *generator) branch(depth int) (ops []*pb.RequestOp) {
+	for range g.rand.IntN(4) {
+		ops = append(ops, g.op(depth))
+	}
+	return ops
+}
+
 func (g *generator) compare() *pb.Compare {
-	c := &pb.Compare{Key: g.key(), RangeEnd: g.end(), Result: pb.Compare_CompareResult(g.rand.IntN(4)), Target: pb.Compare_CompareTarget(g.rand.IntN(5))}
+	c := &pb.Compare{
+		Key:      g.key(),
+		RangeEnd: g.end(),
+		Result:   pick(g, pb.Compare_EQUAL, pb.Compare_GREATER, pb.Compare_LESS, pb.Compare_NOT_EQUAL),
+		Target:   pick(g, pb.Compare_VERSION, pb.Compare_CREATE, pb.Compare_MOD, pb.Compare_VALUE, pb.Compare_LEASE),
+	}
+
 	switch c.Target {
 	case pb.Compare_VERSION:
 		c.TargetUnion = &pb.Compare_Version{Version: int64(g.rand.IntN(4))}
@@ -117,42 +152,62 @@ func (g *generator) compare() *pb.Compare {
 func (g *generator) op(depth int) *pb.RequestOp {
 	switch n := g.rand.IntN(8); {
 	case n < 3:
-		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: g.put()}}
+		return putOp(g.put())
 	case n < 4:
 		d := g.delete()
 		// etcd crashes if a put with IgnoreLease follows such a delete in the same transaction.
 		if bytes.Equal(d.RangeEnd, []byte{0}) {
 			d.RangeEnd = nil
 		}
-		return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: d}}
+		return deleteOp(d)
 	case n < 5 && depth > 0:
-		return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: g.txn(depth - 1)}}
+		return txnOp(g.txn(depth - 1))
 	}
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: g.get()}}
+	return rangeOp(g.get())
 }
 
 func (g *generator) put() *pb.PutRequest {
-	p := &pb.PutRequest{Key: g.key(), Value: g.value(), PrevKv: g.rand.IntN(3) == 0, IgnoreLease: g.rand.IntN(8) == 0, IgnoreValue: g.rand.IntN(8) == 0}
-	if p.IgnoreValue && g.rand.IntN(5) > 0 {
+	p := &pb.PutRequest{
+		Key:         g.key(),
+		Value:       g.value(),
+		PrevKv:      g.oneIn(3),
+		IgnoreLease: g.oneIn(8),
+		IgnoreValue: g.oneIn(8),
+	}
+
+	// A put that sets a field that it asks to ignore is invalid, so only a few do.
+	if p.IgnoreValue && !g.oneIn(5) {
 		p.Value = nil
 	}
-	if !p.IgnoreLease || g.rand.IntN(5) == 0 {
+	if !p.IgnoreLease || g.oneIn(5) {
 		p.Lease = g.lease()
 	}
 	return p
 }
 
 func (g *generator) delete() *pb.DeleteRangeRequest {
-	return &pb.DeleteRangeRequest{Key: g.key(), RangeEnd: g.end(), PrevKv: g.rand.IntN(2) == 0}
+	return &pb.DeleteRangeRequest{Key: g.key(), RangeEnd: g.end(), PrevKv: g.oneIn(2)}
 }
 
 func (g *generator) get() *pb.RangeRequest {
+	const sortTargets = 5 // key, version, create revision, mod revision and value
 	r := &pb.RangeRequest{
-		Key: g.key(), RangeEnd: g.end(), Limit: int64(g.rand.IntN(4)), Revision: g.revision(), CountOnly: g.rand.IntN(8) == 0, KeysOnly: g.rand.IntN(4) == 0,
-		SortTarget: pb.RangeRequest_SortTarget(g.rand.IntN(5)), SortOrder: pb.RangeRequest_SortOrder(g.rand.IntN(3)), Serializable: g.rand.IntN(2) == 0,
+		Key:          g.key(),
+		RangeEnd:     g.end(),
+		Limit:        int64(g.rand.IntN(4)),
+		Revision:     g.revision(),
+		CountOnly:    g.oneIn(8),
+		KeysOnly:     g.oneIn(4),
+		SortTarget:   pb.RangeRequest_SortTarget(g.rand.IntN(sortTargets)),
+		SortOrder:    pick(g, pb.RangeRequest_NONE, pb.RangeRequest_ASCEND, pb.RangeRequest_DESCEND),
+		Serializable: g.oneIn(2),
 	}
-	if g.rand.IntN(3) == 0 {
-		r.MinCreateRevision, r.MaxCreateRevision, r.MinModRevision, r.MaxModRevision = g.revision(), g.revision(), g.revision(), g.revision()
+
+	if g.oneIn(3) {
+		r.MinCreateRevision = g.revision()
+		r.MaxCreateRevision = g.revision()
+		r.MinModRevision = g.revision()
+		r.MaxModRevision = g.revision()
 	}
 	return r
 }
@@ -161,16 +216,26 @@ func (g *generator) get() *pb.RangeRequest {
 // for an ID that may be in use. Both kinds watch a key that every user can read, because when etcd
 // 3.4 denies a request, it cancels the existing watch with the ID in that response.
 func (g *generator) watch() *pb.WatchCreateRequest {
-	const firstID = 100 // above the IDs that etcd assigns
-	r := &pb.WatchCreateRequest{Key: g.key(), RangeEnd: g.end(), PrevKv: g.rand.IntN(2) == 0, StartRevision: g.revision()}
-	if g.rand.IntN(3) == 0 {
-		r.Filters = []pb.WatchCreateRequest_FilterType{pb.WatchCreateRequest_FilterType(g.rand.IntN(2))}
+	r := &pb.WatchCreateRequest{
+		Key:           g.key(),
+		RangeEnd:      g.end(),
+		PrevKv:        g.oneIn(2),
+		StartRevision: g.revision(),
 	}
+	if g.oneIn(3) {
+		filter := pick(g, pb.WatchCreateRequest_NOPUT, pb.WatchCreateRequest_NODELETE)
+		r.Filters = append(r.Filters, filter)
+	}
+
+	const firstID = 100 // above the IDs that etcd assigns
 	switch g.rand.IntN(8) {
-	case 0:
-		r.Key, r.RangeEnd = []byte("a"), nil
-	case 1:
-		r.Key, r.RangeEnd, r.WatchId = []byte("a"), nil, firstID
+	case 0: // etcd chooses the ID
+		r.Key = []byte("a")
+		r.RangeEnd = nil
+	case 1: // the ID may be in use
+		r.Key = []byte("a")
+		r.RangeEnd = nil
+		r.WatchId = firstID
 	default:
 		g.watches++
 		r.WatchId = firstID + g.watches

@@ -42,9 +42,15 @@ func dial(t *testing.T, name, address string) *server {
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
+
 	return &server{
-		name: name, kv: pb.NewKVClient(conn), lease: pb.NewLeaseClient(conn), watches: pb.NewWatchClient(conn),
-		auth: pb.NewAuthClient(conn), maintenance: pb.NewMaintenanceClient(conn), tokens: map[string]string{},
+		name:        name,
+		kv:          pb.NewKVClient(conn),
+		lease:       pb.NewLeaseClient(conn),
+		watches:     pb.NewWatchClient(conn),
+		auth:        pb.NewAuthClient(conn),
+		maintenance: pb.NewMaintenanceClient(conn),
+		tokens:      map[string]string{},
 	}
 }
 
@@ -74,9 +80,13 @@ func (s *server) do(ctx context.Context, user string, r proto.Message) (proto.Me
 	if err != nil {
 		return nil, err
 	}
-	if h := resp.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader(); h != nil {
-		h.ClusterId, h.MemberId, h.RaftTerm = 0, 0, 0
+
+	if h := headerOf(resp); h != nil {
+		h.ClusterId = 0
+		h.MemberId = 0
+		h.RaftTerm = 0
 	}
+
 	switch resp := resp.(type) {
 	case *pb.AlarmResponse:
 		resp.Header = nil // etcd 3.4 omits it
@@ -89,6 +99,11 @@ func (s *server) do(ctx context.Context, user string, r proto.Message) (proto.Me
 	return resp, nil
 }
 
+func headerOf(resp proto.Message) *pb.ResponseHeader {
+	return resp.(interface{ GetHeader() *pb.ResponseHeader }).GetHeader()
+}
+
+// send calls the gRPC method that takes a request of r's type.
 func (s *server) send(ctx context.Context, r proto.Message) (proto.Message, error) {
 	switch r := r.(type) {
 	case *pb.TxnRequest:
@@ -142,6 +157,7 @@ func (s *server) send(ctx context.Context, r proto.Message) (proto.Message, erro
 func (s *server) keepAlive(ctx context.Context, r *pb.LeaseKeepAliveRequest) (proto.Message, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	stream, err := s.lease.LeaseKeepAlive(ctx)
 	if err != nil {
 		return nil, err

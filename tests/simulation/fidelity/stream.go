@@ -17,7 +17,7 @@ type stream struct {
 	mu       sync.Mutex    // guards the fields below
 	changed  chan struct{} // closed and replaced with each response
 	created  []created     // the responses to create requests, in order
-	progress []int64
+	progress []int64       // the revisions in progress notifications
 	watches  map[int64]*watchState
 }
 
@@ -34,32 +34,47 @@ type watchState struct {
 	events   []*mvccpb.Event
 }
 
+// startStream records the responses on a watch stream until it is closed.
+func startStream(name string, client pb.Watch_WatchClient) *stream {
+	s := &stream{
+		name:    name,
+		client:  client,
+		changed: make(chan struct{}),
+		watches: map[int64]*watchState{},
+	}
+	s.receiving.Go(s.receive)
+	return s
+}
+
 func (s *stream) receive() {
 	for {
 		r, err := s.client.Recv()
 		if err != nil {
 			return
 		}
+
 		s.mu.Lock()
-		s.add(r)
+		s.addLocked(r)
 		close(s.changed)
 		s.changed = make(chan struct{})
 		s.mu.Unlock()
 	}
 }
 
-func (s *stream) add(r *pb.WatchResponse) {
+func (s *stream) addLocked(r *pb.WatchResponse) {
 	if r.Created {
-		s.created = append(s.created, created{r.WatchId, r.CancelReason})
+		s.created = append(s.created, created{id: r.WatchId, cancelReason: r.CancelReason})
 		if r.Canceled {
 			return
 		}
 		s.watches[r.WatchId] = &watchState{}
 	}
-	if r.WatchId < 0 {
+
+	if r.WatchId < 0 { // a progress notification, which concerns all watches
 		s.progress = append(s.progress, r.Header.Revision)
 		return
 	}
+
 	w := s.watches[r.WatchId]
 	w.events = append(w.events, r.Events...)
 	if r.Canceled {
@@ -68,10 +83,14 @@ func (s *stream) add(r *pb.WatchResponse) {
 	}
 }
 
-// reached reports whether a watch has received an event at or after revision. s.mu must be held.
-func (s *stream) reached(id, revision int64) bool {
+// reachedLocked reports whether a watch has received an event at or after revision.
+func (s *stream) reachedLocked(id, revision int64) bool {
 	w := s.watches[id]
-	return w != nil && len(w.events) > 0 && w.events[len(w.events)-1].Kv.ModRevision >= revision
+	if w == nil || len(w.events) == 0 {
+		return false
+	}
+	last := w.events[len(w.events)-1]
+	return last.Kv.ModRevision >= revision
 }
 
 func (s *stream) isIdle() bool {
@@ -84,6 +103,7 @@ func (s *stream) isIdle() bool {
 func (s *stream) canceled() (ids []int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, c := range s.created {
 		if c.cancelReason == "" && s.watches[c.id].canceled {
 			ids = append(ids, c.id)
@@ -101,6 +121,7 @@ func (s *stream) lines() []string {
 			lines = append(lines, fmt.Sprint("watch ", c.id, " rejected: ", c.cancelReason))
 			continue
 		}
+
 		w := s.watches[c.id]
 		lines = append(lines, fmt.Sprint("watch ", c.id, ", canceled ", w.cancels))
 		for _, e := range w.events {

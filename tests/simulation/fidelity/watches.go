@@ -1,7 +1,6 @@
 package fidelity
 
 import (
-	"bytes"
 	"context"
 	"slices"
 	"strings"
@@ -21,20 +20,21 @@ const (
 type watches struct {
 	pair     *pair
 	user     string
-	both     [2]*stream
+	both     [2]*stream // the real server's, then the in-memory one's
 	requests []*pb.WatchCreateRequest
 	end      context.CancelFunc
 }
 
+// watch opens a watch stream to each server.
 func (p *pair) watch(user string) *watches {
 	p.t.Helper()
 	ctx, cancel := context.WithCancel(p.ctx)
 	w := &watches{pair: p, user: user, end: cancel}
+
 	for i, s := range []*server{p.real, p.memory} {
 		client, err := s.watches.Watch(s.as(ctx, user))
 		require.NoError(p.t, err)
-		w.both[i] = &stream{name: s.name, client: client, changed: make(chan struct{}), watches: map[int64]*watchState{}}
-		w.both[i].receiving.Go(w.both[i].receive)
+		w.both[i] = startStream(s.name, client)
 	}
 	return w
 }
@@ -43,7 +43,7 @@ func (p *pair) watch(user string) *watches {
 func (w *watches) create(r *pb.WatchCreateRequest) {
 	w.pair.t.Helper()
 	w.requests = append(w.requests, r)
-	w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}})
+	w.send(createWatch(r))
 	w.await(func(s *stream) bool { return len(s.created) == len(w.requests) })
 }
 
@@ -54,7 +54,7 @@ func (w *watches) send(r *pb.WatchRequest) {
 	}
 }
 
-// await blocks until holds returns true for both streams.
+// await blocks until holds returns true for both streams. It calls holds with stream.mu held.
 func (w *watches) await(holds func(*stream) bool) {
 	w.pair.t.Helper()
 	for _, s := range w.both {
@@ -65,7 +65,8 @@ func (w *watches) await(holds func(*stream) bool) {
 			select {
 			case <-changed:
 			case <-w.pair.ctx.Done():
-				w.pair.t.Fatalf("%s did not send the expected watch responses:\n%s", s.name, strings.Join(s.lines(), "\n"))
+				received := strings.Join(s.lines(), "\n")
+				w.pair.t.Fatalf("%s did not send the expected watch responses:\n%s", s.name, received)
 			}
 			s.mu.Lock()
 		}
@@ -77,23 +78,27 @@ func (w *watches) await(holds func(*stream) bool) {
 // two streams received.
 func (w *watches) finish() {
 	w.pair.t.Helper()
-	w.pair.must(root, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 1})
+	w.pair.must(root, noSpaceAlarm(pb.AlarmRequest_DEACTIVATE))
 	all := &pb.DeleteRangeRequest{Key: []byte(keys[0]), RangeEnd: []byte{0}}
 	w.pair.must(root, all)
+
 	before := w.pair.revision
 	for _, key := range keys {
 		w.pair.must(root, &pb.PutRequest{Key: []byte(key)})
 	}
 	w.pair.must(root, all)
+
 	w.await(func(s *stream) bool {
 		for i, r := range w.requests {
 			c := s.created[i]
-			if c.cancelReason == "" && !s.watches[c.id].canceled && !s.reached(c.id, lastOf(r, before)) {
+			active := c.cancelReason == "" && !s.watches[c.id].canceled
+			if active && !s.reachedLocked(c.id, lastOf(r, before)) {
 				return false
 			}
 		}
 		return true
 	})
+
 	w.askForProgress()
 	w.compare()
 }
@@ -104,17 +109,27 @@ func lastOf(r *pb.WatchCreateRequest, before int64) int64 {
 	if !slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE) {
 		return before + int64(len(keys)) + 1
 	}
+
 	last := before
 	for i, key := range keys {
-		isIn := bytes.Equal(r.Key, []byte(key))
-		if len(r.RangeEnd) > 0 {
-			isIn = key >= string(r.Key) && (r.RangeEnd[0] == 0 || key < string(r.RangeEnd))
-		}
-		if isIn {
+		if isWatched(r, key) {
 			last = before + int64(i) + 1
 		}
 	}
 	return last
+}
+
+// isWatched reports whether a key is in a watch's range.
+func isWatched(r *pb.WatchCreateRequest, key string) bool {
+	start, end := string(r.Key), string(r.RangeEnd)
+	switch {
+	case end == "": // a single key
+		return key == start
+	case end[0] == 0: // an open range
+		return key >= start
+	default:
+		return key >= start && key < end
+	}
 }
 
 // askForProgress requests a progress notification twice: first with all watches, and then after
@@ -125,12 +140,15 @@ func (w *watches) askForProgress() {
 		return // the user has no permission to watch anything, including the marker
 	}
 	w.progress(firstMarkerID)
+
 	canceled := w.both[0].canceled()
 	for _, id := range canceled {
-		w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: id}}})
+		w.send(cancelWatch(id))
 	}
 	w.await(func(s *stream) bool {
-		return !slices.ContainsFunc(canceled, func(id int64) bool { return s.watches[id].cancels < 2 })
+		// The first cancellation reported the compaction, and the second confirms the request.
+		unconfirmed := func(id int64) bool { return s.watches[id].cancels < 2 }
+		return !slices.ContainsFunc(canceled, unconfirmed)
 	})
 	w.progress(firstMarkerID + 1)
 }
@@ -139,11 +157,12 @@ func (w *watches) askForProgress() {
 // waiting, it then opens a watch on the marker and waits for an event on that watch.
 func (w *watches) progress(markerID int64) {
 	w.pair.t.Helper()
-	w.send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
+	w.send(requestProgress())
+
 	w.create(&pb.WatchCreateRequest{Key: []byte(marker), WatchId: markerID})
 	w.pair.must(root, &pb.PutRequest{Key: []byte(marker)})
 	w.await(func(s *stream) bool { // the earlier marker watch gets the event too
-		return s.reached(firstMarkerID, w.pair.revision) && s.reached(markerID, w.pair.revision)
+		return s.reachedLocked(firstMarkerID, w.pair.revision) && s.reachedLocked(markerID, w.pair.revision)
 	})
 }
 
@@ -154,11 +173,26 @@ func (w *watches) compare() {
 	for _, s := range w.both {
 		s.receiving.Wait()
 	}
+
 	want, got := w.both[0].lines(), w.both[1].lines()
-	for i, line := range append(want, "the end") {
-		if other := append(got, "the end"); i >= len(other) || line != other[i] {
-			w.pair.t.Fatalf("the watch streams for user %s differ\n\netcd:\n%s\n\nin memory:\n%s\n\neverything etcd sent:\n%s\n\nwatches: %v",
-				w.user, line, other[min(i, len(got))], strings.Join(want, "\n"), w.requests)
-		}
+	if slices.Equal(want, got) {
+		return
 	}
+	wantLine, gotLine := firstDifference(want, got)
+	w.pair.t.Fatalf("the watch streams for user %s differ\n\netcd:\n%s\n\nin memory:\n%s\n\n"+
+		"everything etcd sent:\n%s\n\nwatches: %v",
+		w.user, wantLine, gotLine, strings.Join(want, "\n"), w.requests)
+}
+
+// firstDifference returns the first lines at which two unequal lists differ.
+func firstDifference(want, got []string) (wantLine, gotLine string) {
+	end := []string{"the end"}
+	want = slices.Concat(want, end)
+	got = slices.Concat(got, end)
+
+	i := 0
+	for want[i] == got[i] {
+		i++
+	}
+	return want[i], got[i]
 }
