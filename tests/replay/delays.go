@@ -51,12 +51,31 @@ func Unlock(mu *sync.Mutex) { mu.Unlock() }
 var (
 	// The packages to rewrite. Those in library get the random pauses, and those in environment get
 	// only the polling Lock.
-	library     = []string{".", "internal/etcd", "internal/etcd/groupcommit", "internal/etcd/lease", "internal/etcd/login", "internal/etcd/member", "internal/etcd/request", "internal/etcd/retry", "internal/etcd/trust", "internal/etcd/watch", "internal/holds", "internal/protocol", "internal/syncutil"}
-	environment = []string{"internal/memetcd", "internal/simnet", "tests/explore", "tests/simulation"}
+	library = []string{
+		".",
+		"internal/etcd",
+		"internal/etcd/groupcommit",
+		"internal/etcd/lease",
+		"internal/etcd/login",
+		"internal/etcd/member",
+		"internal/etcd/request",
+		"internal/etcd/retry",
+		"internal/etcd/trust",
+		"internal/etcd/watch",
+		"internal/holds",
+		"internal/protocol",
+		"internal/syncutil",
+	}
+	environment = []string{
+		"internal/memetcd",
+		"internal/simnet",
+		"tests/explore",
+		"tests/simulation",
+	}
 
-	clause = regexp.MustCompile(`(?m)^package \w+$`)
-	lock   = regexp.MustCompile(`(?m)^(\t+)([\w.]+)\.Lock\(\)$`)
-	unlock = regexp.MustCompile(`(?m)^(\t+|\t+defer )([\w.]+)\.Unlock\(\)$`)
+	packageClause = regexp.MustCompile(`(?m)^package \w+$`)
+	lockCall      = regexp.MustCompile(`(?m)^(\t+)([\w.]+)\.Lock\(\)$`)
+	unlockCall    = regexp.MustCompile(`(?m)^(\t+|\t+defer )([\w.]+)\.Unlock\(\)$`)
 )
 
 // injectDelays returns an overlay for the repository in the directory root. It makes the library's
@@ -83,21 +102,27 @@ func (o overlay) replaceLocking(root, folder, lockFunction, unlockFunction strin
 	if err != nil {
 		return err
 	}
+
 	for _, path := range paths {
 		data, err := os.ReadFile(path)
 		if err != nil {
 			return err
 		}
-		text, prefix := string(data), ""
-		if !lock.MatchString(text) {
+		text := string(data)
+		if !lockCall.MatchString(text) {
 			continue
 		}
+
+		// The replacements are in package syncutil, which every other package has to import.
+		prefix := ""
 		if folder != "internal/syncutil" {
 			prefix = "delays."
-			text = clause.ReplaceAllString(text, "$0\nimport delays \"github.com/PumpkinSeed/locker/internal/syncutil\"")
+			const importLine = `import delays "github.com/PumpkinSeed/locker/internal/syncutil"`
+			text = packageClause.ReplaceAllString(text, "$0\n"+importLine)
 		}
-		text = lock.ReplaceAllString(text, "${1}"+prefix+lockFunction+"(&$2)")
-		text = unlock.ReplaceAllString(text, "${1}"+prefix+unlockFunction+"(&$2)")
+
+		text = lockCall.ReplaceAllString(text, "${1}"+prefix+lockFunction+"(&$2)")
+		text = unlockCall.ReplaceAllString(text, "${1}"+prefix+unlockFunction+"(&$2)")
 		o[path] = strings.Replace(text, "const delayed = false", "const delayed = true", 1)
 	}
 	return nil

@@ -38,6 +38,7 @@ func main() {
 	log.SetPrefix("replay: ")
 	delays := flag.Bool("delays", false, "make the library's goroutines pause at random")
 	flag.Parse()
+
 	goroot, err := goCommand("env", "GOROOT")
 	if err != nil {
 		log.Fatal(err)
@@ -55,14 +56,17 @@ func generate(goroot string, delays bool) (path string, err error) {
 	if err != nil {
 		return "", err
 	}
+
 	files, err := patchRuntime(filepath.Join(goroot, "src"), root)
 	if err == nil {
 		err = files.compile()
 	}
 	if err != nil {
-		log.Printf("WARNING: the patches don't fit the Go release in %s, so the tests will run without them, and a failed seed may not fail again: %v", goroot, err)
+		log.Printf("WARNING: the patches don't fit the Go release in %s, so the tests will run without them, "+
+			"and a failed seed may not fail again: %v", goroot, err)
 		files = overlay{}
 	}
+
 	if delays {
 		delayed, err := injectDelays(root)
 		if err != nil {
@@ -87,10 +91,12 @@ func (o overlay) compile() error {
 func (o overlay) write() (path string, err error) {
 	paths := map[string]string{}
 	for name, text := range o {
-		if paths[name], err = store(filepath.Base(name), []byte(text)); err != nil {
+		paths[name], err = store(filepath.Base(name), []byte(text))
+		if err != nil {
 			return "", err
 		}
 	}
+
 	data, err := json.Marshal(struct{ Replace map[string]string }{paths})
 	if err != nil {
 		return "", err
@@ -105,11 +111,14 @@ func store(name string, data []byte) (path string, err error) {
 	if err != nil {
 		return "", err
 	}
-	dir, sum := filepath.Join(cache, "locker-tests", "replay"), sha256.Sum256(data)
+	dir := filepath.Join(cache, "locker-tests", "replay")
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return "", err
 	}
+
+	sum := sha256.Sum256(data)
 	path = filepath.Join(dir, fmt.Sprintf("%x-%s", sum[:8], name))
+
 	temporary := fmt.Sprint(path, ".", os.Getpid())
 	if err := os.WriteFile(temporary, data, 0o644); err != nil {
 		return "", err
@@ -122,6 +131,7 @@ func goCommand(args ...string) (string, error) {
 	var stderr strings.Builder
 	cmd := exec.Command("go", args...)
 	cmd.Stderr = &stderr
+
 	out, err := cmd.Output()
 	if err != nil {
 		return "", fmt.Errorf("go %s: %w\n%s", args[0], err, &stderr)

@@ -80,6 +80,7 @@ func patchRuntime(src, root string) (overlay, error) {
 			return nil, err
 		}
 	}
+
 	files[filepath.Join(src, "runtime/replay.go")] = scheduler
 	files[filepath.Join(src, "internal/runtime/maps/replay.go")] = mapOrder
 	files[filepath.Join(src, "crypto/rand/replay.go")] = cryptoRand
@@ -93,22 +94,31 @@ func (o overlay) apply(src string, e edit) error {
 	if err != nil {
 		return err
 	}
+
+	replacement := strings.ReplaceAll(e.replacement, "$0", e.text)
 	found := false
 	for _, path := range paths {
-		text, edited := o[path]
-		if !edited {
-			data, err := os.ReadFile(path)
-			if err != nil {
-				return err
-			}
-			text = string(data)
+		text, err := o.read(path)
+		if err != nil {
+			return err
 		}
 		if strings.Contains(text, e.text) {
-			o[path], found = strings.ReplaceAll(text, e.text, strings.ReplaceAll(e.replacement, "$0", e.text)), true
+			o[path] = strings.ReplaceAll(text, e.text, replacement)
+			found = true
 		}
 	}
+
 	if !found {
 		return fmt.Errorf("%s doesn't contain %q", e.files, e.text)
 	}
 	return nil
+}
+
+// read returns the text of a file, including the edits that the overlay has made so far.
+func (o overlay) read(path string) (string, error) {
+	if text, edited := o[path]; edited {
+		return text, nil
+	}
+	data, err := os.ReadFile(path)
+	return string(data), err
 }
