@@ -21,32 +21,46 @@ func Run(t *testing.T) (outputs []string) {
 	if *part != "" {
 		return nil
 	}
-	parts := runtime.NumCPU()
-	outputs = make([]string, parts)
+
+	shards := runtime.NumCPU()
+	outputs = make([]string, shards)
 	var running sync.WaitGroup
-	for i := range parts {
+	for shard := range shards {
 		running.Go(func() {
-			process := exec.CommandContext(t.Context(), os.Args[0], append(os.Args[1:], "-test.v", "-test.run=^"+t.Name()+"$", fmt.Sprintf("-part=%d/%d", i, parts))...)
-			// Most goroutines are short-lived, so larger initial stacks save a third of the time. A
-			// test can put its seed in a goroutine label, for the traceback of a crash.
-			process.Env = append([]string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1,tracebacklabels=1"}, os.Environ()...)
-			output, err := process.CombinedOutput()
-			if outputs[i] = string(output); err != nil {
+			output, err := command(t, shard, shards).CombinedOutput()
+			outputs[shard] = string(output)
+			if err != nil {
 				t.Errorf("%v\n%s", err, output)
-			} else {
-				t.Logf("%s", output)
+				return
 			}
+			t.Logf("%s", output)
 		})
 	}
 	running.Wait()
 	return outputs
 }
 
+// command returns the command that reruns the test t for one shard.
+func command(t *testing.T, shard, shards int) *exec.Cmd {
+	cmd := exec.CommandContext(t.Context(), os.Args[0], os.Args[1:]...)
+	cmd.Args = append(cmd.Args,
+		"-test.v",
+		"-test.run=^"+t.Name()+"$",
+		fmt.Sprintf("-part=%d/%d", shard, shards),
+	)
+
+	// Most goroutines are short-lived, so larger initial stacks save a third of the time. A test
+	// can put its seed in a goroutine label, for the traceback of a crash.
+	defaults := []string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1,tracebacklabels=1"}
+	cmd.Env = append(defaults, os.Environ()...)
+	return cmd
+}
+
 // Mine reports whether the work item with the given number belongs to this process's shard.
 func Mine(number uint64) bool {
-	var this, parts uint64
-	if _, err := fmt.Sscanf(*part, "%d/%d", &this, &parts); err != nil {
+	var shard, shards uint64
+	if _, err := fmt.Sscanf(*part, "%d/%d", &shard, &shards); err != nil {
 		panic(err)
 	}
-	return number%parts == this
+	return number%shards == shard
 }
