@@ -115,6 +115,9 @@ func (s *stream) canceled() (ids []int64) {
 // lines formats everything that the stream received, in a way that does not depend on how events
 // were batched into responses.
 func (s *stream) lines() []string {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
 	lines := []string{fmt.Sprint("progress ", s.progress)}
 	for _, c := range s.created {
 		if c.cancelReason != "" {
