@@ -11,6 +11,19 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
+const (
+	// rareOdds replaces Faults.Duplicated for grants and merged transactions. They are rare, so
+	// every second one becomes a duplicate.
+	rareOdds = 2
+
+	// A duplicate waits for up to 1<<n commits, for a random n below commitScales. That favors the
+	// next few commits.
+	commitScales = 7
+
+	// maxRenewalDelay limits [Link.renewalDelay].
+	maxRenewalDelay = 2 * time.Second
+)
+
 // A duplicate is a write whose connection breaks, so that the client retries it. etcd applies it
 // later, at the moment when it can do the most harm:
 //
@@ -24,47 +37,62 @@ type duplicate struct {
 	lease   int64  // nonzero for a grant
 	subject string // the prefix of the keys whose commits count
 	commits int    // how many more commits to wait for; guarded by duplicates.mu
-	due     chan struct{}
-	end     time.Time
+
+	due chan struct{} // closed at the worst moment
+	end time.Time     // when the faults end
 }
 
 // duplicates holds the duplicates that aren't due yet. It has its own mutex, because the cluster
 // reports commits while other goroutines may hold Network.mu and be waiting for the cluster.
 type duplicates struct {
-	mu      sync.Mutex
+	mu      sync.Mutex // guards waiting
 	waiting []*duplicate
 }
 
 // duplicate decides whether a request that is sent now becomes a duplicate, and returns nil if not.
-// Grants and merged transactions are rare, so every second one does.
 func (l *Link) duplicate(name string, request any) *duplicate {
 	n := l.net
 	odds, end := n.duplicating()
 	if odds == 0 {
 		return nil
 	}
+
 	r := n.Rand("duplicate", l.client, time.Since(n.start), name)
-	d := &duplicate{what: name, commits: 1 + r.IntN(1<<r.IntN(7)), due: make(chan struct{}), end: end}
+	maxCommits := 1 << r.IntN(commitScales)
+	d := &duplicate{
+		what:    name,
+		commits: 1 + r.IntN(maxCommits),
+		due:     make(chan struct{}),
+		end:     end,
+	}
+
 	switch request := request.(type) {
 	case *pb.LeaseGrantRequest:
-		d.lease, odds = request.ID, 2
+		d.lease = request.ID
+		odds = rareOdds
+
 	case *pb.LeaseRevokeRequest:
+		d.subject = "" // every commit counts
+
 	case *pb.TxnRequest:
 		if !writes(request) {
 			return nil
 		}
-		if d.what, d.subject = "Txn", subject(request); IsMerged(request) {
-			d.what, odds = "merged Txn", 2
+		d.what = "Txn"
+		d.subject = subject(request)
+		if IsMerged(request) {
+			d.what = "merged Txn"
+			odds = rareOdds
 		}
+
 	default:
 		return nil
 	}
+
 	if r.IntN(odds) > 0 {
 		return nil
 	}
-	n.duplicates.mu.Lock()
-	defer n.duplicates.mu.Unlock()
-	n.duplicates.waiting = append(n.duplicates.waiting, d)
+	n.duplicates.add(d)
 	return d
 }
 
@@ -72,6 +100,7 @@ func (l *Link) duplicate(name string, request any) *duplicate {
 func (n *Network) duplicating() (odds int, end time.Time) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	if !time.Now().Before(n.faultsEnd) {
 		return 0, n.faultsEnd
 	}
@@ -88,10 +117,16 @@ func (d *duplicate) await() string {
 	}
 }
 
+// concerns reports whether an event changes one of the keys whose commits d counts.
+func (d *duplicate) concerns(e *mvccpb.Event) bool {
+	return strings.HasPrefix(string(e.Kv.Key), d.subject)
+}
+
 // Committed must be called for each of the cluster's commits if Faults.Duplicated is set.
 func (n *Network) Committed(events []*mvccpb.Event) {
 	n.duplicates.release(func(d *duplicate) bool {
-		if d.lease == 0 && slices.ContainsFunc(events, func(e *mvccpb.Event) bool { return strings.HasPrefix(string(e.Kv.Key), d.subject) }) {
+		isGrant := d.lease != 0
+		if !isGrant && slices.ContainsFunc(events, d.concerns) {
 			d.commits--
 		}
 		return d.commits == 0
@@ -103,10 +138,17 @@ func (n *Network) LeaseEnded(id int64) {
 	n.duplicates.release(func(d *duplicate) bool { return d.lease == id })
 }
 
+func (ds *duplicates) add(d *duplicate) {
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	ds.waiting = append(ds.waiting, d)
+}
+
 // release lets etcd apply the duplicates that are due.
 func (ds *duplicates) release(isDue func(*duplicate) bool) {
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
+
 	ds.waiting = slices.DeleteFunc(ds.waiting, func(d *duplicate) bool {
 		due := isDue(d)
 		if due {
@@ -127,14 +169,19 @@ func (l *Link) renewalDelay(message any) time.Duration {
 	if odds == 0 {
 		return 0
 	}
+
 	r := l.net.Rand("renewal", l.client, time.Since(l.net.start))
-	return min(time.Duration(r.Int64N(int64(2*time.Second))), time.Until(end))
+	delay := randomDuration(r, maxRenewalDelay)
+	return min(delay, time.Until(end))
 }
 
 // writes reports whether any branch of a transaction changes a key.
 func writes(t *pb.TxnRequest) bool {
 	return slices.ContainsFunc(slices.Concat(t.Success, t.Failure), func(op *pb.RequestOp) bool {
-		return op.GetRequestRange() == nil && (op.GetRequestTxn() == nil || writes(op.GetRequestTxn()))
+		if nested := op.GetRequestTxn(); nested != nil {
+			return writes(nested)
+		}
+		return op.GetRequestRange() == nil
 	})
 }
 
@@ -145,8 +192,12 @@ func IsMerged(group *pb.TxnRequest) bool {
 	deletesEntry := func(op *pb.RequestOp) bool {
 		return strings.Contains(string(op.GetRequestDeleteRange().GetKey()), "/.waiting/")
 	}
+
 	return slices.ContainsFunc(group.Success, func(op *pb.RequestOp) bool {
 		t := op.GetRequestTxn()
-		return len(t.GetCompare()) > 0 && len(t.Success) > 1 && len(t.Failure) == 0 && !slices.ContainsFunc(t.Success, deletesEntry)
+		if len(t.GetCompare()) == 0 {
+			return false // not a transaction, or an unconditional one
+		}
+		return len(t.Success) > 1 && len(t.Failure) == 0 && !slices.ContainsFunc(t.Success, deletesEntry)
 	})
 }

@@ -1,34 +1,61 @@
 package simnet
 
-import "time"
+import (
+	"math/rand/v2"
+	"time"
+)
 
 // A fate is what happens to a message and, if it is a request, to its response.
 type fate struct {
-	there, back                 time.Duration
-	refused, broken, lost, busy bool
-	reset                       time.Time // when the connection breaks if the response is lost
+	there time.Duration // how long the message takes
+	back  time.Duration // how long the response takes
+
+	// See the fields of Faults with the same names.
+	refused bool
+	broken  bool
+	lost    bool
+	busy    bool
+
+	reset time.Time // when the connection breaks if the response is lost
 }
 
 // fate randomly picks the fate of a message that is sent now.
 func (l *Link) fate(message string) fate {
 	if l.net.Arrive != nil {
-		return fate{}
+		return fate{} // Arrive decides instead
 	}
+
 	now := time.Now()
 	r := l.net.Rand(l.client, now.Sub(l.net.start), message)
+
 	l.net.mu.Lock()
-	f, faultsEnd := l.net.faults, l.net.faultsEnd
+	faults := l.net.faults
+	untilFaultsEnd := l.net.faultsEnd.Sub(now)
 	l.net.mu.Unlock()
-	once := func(in int) bool { return in > 0 && now.Before(faultsEnd) && r.IntN(in) == 0 }
+
+	oneIn := func(odds int) bool { return odds > 0 && r.IntN(odds) == 0 }
+	strikes := func(odds int) bool { return untilFaultsEnd > 0 && oneIn(odds) }
 	delay := func() time.Duration {
-		d := l.latency + time.Duration(r.Int64N(int64(time.Millisecond)))
-		if once(f.Late) {
-			d += time.Duration(r.Int64N(int64(min(maxLate, faultsEnd.Sub(now)))))
+		d := l.latency + randomDuration(r, maxJitter)
+		if strikes(faults.Late) {
+			d += randomDuration(r, min(maxLate, untilFaultsEnd))
 		}
 		return d
 	}
+
+	// Reordering these random draws would change the history of every seed.
 	return fate{
-		there: delay(), back: delay(), refused: once(f.Refused), broken: once(f.Broken), lost: once(f.Lost), busy: f.Busy > 0 && r.IntN(f.Busy) == 0,
-		reset: now.Add(min(lostLimit, faultsEnd.Sub(now))),
+		there:   delay(),
+		back:    delay(),
+		refused: strikes(faults.Refused),
+		broken:  strikes(faults.Broken),
+		lost:    strikes(faults.Lost),
+		busy:    oneIn(faults.Busy), // even after the faults end
+		reset:   now.Add(min(lostLimit, untilFaultsEnd)),
 	}
+}
+
+// randomDuration returns a duration in the interval [0, limit).
+func randomDuration(r *rand.Rand, limit time.Duration) time.Duration {
+	return time.Duration(r.Int64N(int64(limit)))
 }
