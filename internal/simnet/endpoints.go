@@ -13,7 +13,10 @@ import (
 // An interceptor has no other way to tell which member a connection is for, so endpointsOf reads
 // the private fields of gRPC and of clientv3's resolver. It panics if they change.
 func endpointsOf(cc *grpc.ClientConn) (endpoints []string) {
-	resolver := reflect.ValueOf(cc).Elem().FieldByName("dopts").FieldByName("resolvers").Index(0).Elem().Elem()
+	dialOptions := reflect.ValueOf(cc).Elem().FieldByName("dopts")
+	builder := dialOptions.FieldByName("resolvers").Index(0)
+	resolver := builder.Elem().Elem() // through the interface and the pointer
+
 	all := resolver.FieldByName("endpoints")
 	for i := range all.Len() {
 		endpoints = append(endpoints, all.Index(i).String())
@@ -30,7 +33,8 @@ type idleConn struct {
 
 func newIdleConn() idleConn {
 	pipe, _ := net.Pipe()
-	return idleConn{pipe, bytes.NewReader([]byte{0, 0, 0, 4, 0, 0, 0, 0, 0})}
+	emptySettingsFrame := []byte{0, 0, 0, 4, 0, 0, 0, 0, 0}
+	return idleConn{Conn: pipe, settings: bytes.NewReader(emptySettingsFrame)}
 }
 
 func (c idleConn) Read(p []byte) (int, error) {

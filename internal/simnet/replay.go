@@ -21,13 +21,18 @@ func Repeatable() bool { return seedNextBubble != nil }
 // If the test is [Repeatable], the name and the schedule number determine the order of the bubble's
 // goroutines, selects, timers and maps, and all its random numbers. Otherwise they have no effect.
 func Replay(name string, schedule uint64, run func()) {
-	if Repeatable() {
-		replaying.Lock()
-		defer replaying.Unlock()
-		defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
-		seed := fnv.New64a()
-		fmt.Fprintln(seed, name, schedule)
-		seedNextBubble(seed.Sum64())
+	if !Repeatable() {
+		run()
+		return
 	}
+
+	replaying.Lock()
+	defer replaying.Unlock()
+	procs := runtime.GOMAXPROCS(1) // the patched scheduler relies on this to guard its state
+	defer runtime.GOMAXPROCS(procs)
+
+	seed := fnv.New64a()
+	fmt.Fprintln(seed, name, schedule)
+	seedNextBubble(seed.Sum64())
 	run()
 }

@@ -20,17 +20,23 @@ const longest = 3 * time.Hour
 // prevent synctest from detecting a deadlock.
 func Run(t *testing.T, f func(t *testing.T)) {
 	synctest.Test(t, func(t *testing.T) {
-		end := time.AfterFunc(longest, func() { Abort(t, fmt.Sprintf("the test has not ended after %v in virtual time", longest)) })
-		t.Cleanup(func() { end.Stop() }) // runs after all other cleanups
+		watchdog := time.AfterFunc(longest, func() {
+			Abort(t, fmt.Sprintf("the test has not ended after %v in virtual time", longest))
+		})
+		t.Cleanup(func() { watchdog.Stop() }) // runs after all other cleanups
+
 		f(t)
 	})
 }
 
 // Abort crashes the process because a test is stuck. It prints the reason and the test's location.
 func Abort(t *testing.T, why string) {
-	stacks := make([]byte, 4<<20)
-	stacks = stacks[:runtime.Stack(stacks, true)]
-	abort(fmt.Sprintf("%s: %s\n\nThe test is in:\n%s\n", t.Name(), why, testLines(string(stacks))))
+	const maxStackBytes = 4 << 20
+	stacks := make([]byte, maxStackBytes)
+	n := runtime.Stack(stacks, true /* all goroutines */)
+
+	location := testLines(string(stacks[:n]))
+	abort(fmt.Sprintf("%s: %s\n\nThe test is in:\n%s\n", t.Name(), why, location))
 }
 
 var abort = func(message string) { panic(message) } // replaced by this package's test
@@ -41,7 +47,7 @@ var testLine = regexp.MustCompile(`(?m)^\t(.*_test\.go:\d+)`)
 func testLines(stacks string) string {
 	var lines []string
 	for stack := range strings.SplitSeq(stacks, "\n\n") {
-		if header, _, _ := strings.Cut(stack, "\n"); !strings.Contains(header, "synctest bubble") || strings.Contains(header, "synctest.Run") || !strings.Contains(stack, "testing.tRunner") {
+		if !runsTestInBubble(stack) {
 			continue
 		}
 		for _, m := range testLine.FindAllStringSubmatch(stack, -1) {
@@ -49,6 +55,15 @@ func testLines(stacks string) string {
 		}
 	}
 	return strings.Join(lines, "\n")
+}
+
+// runsTestInBubble reports whether a stack belongs to the goroutine that runs a test inside a
+// bubble, rather than to the one that started the bubble and waits for it.
+func runsTestInBubble(stack string) bool {
+	header, _, _ := strings.Cut(stack, "\n")
+	inBubble := strings.Contains(header, "synctest bubble")
+	startedBubble := strings.Contains(header, "synctest.Run")
+	return inBubble && !startedBubble && strings.Contains(stack, "testing.tRunner")
 }
 
 // Complete returns config, and fails the test if any of its fields is zero. This catches a newly

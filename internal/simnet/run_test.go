@@ -12,6 +12,7 @@ func TestRun_Blocks(t *testing.T) {
 	blocked := make(chan string, 1)
 	abort = func(message string) { blocked <- message }
 	defer func() { abort = func(message string) { panic(message) } }()
+
 	Run(t, func(t *testing.T) {
 		ticker := time.NewTicker(time.Minute)
 		defer ticker.Stop()
@@ -19,7 +20,8 @@ func TestRun_Blocks(t *testing.T) {
 			<-ticker.C
 		}
 	})
+
 	message := <-blocked
 	require.Contains(t, message, "TestRun_Blocks: the test has not ended after 3h0m0s in virtual time")
-	require.Regexp(t, `The test is in:\n\t.*run_test.go:19\n$`, message)
+	require.Regexp(t, `The test is in:\n\t.*run_test.go:20\n$`, message)
 }
