@@ -2,10 +2,7 @@ package request_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -15,205 +12,21 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
-	"github.com/PumpkinSeed/locker/internal/etcd/lease"
-	"github.com/PumpkinSeed/locker/internal/memetcd"
-	"github.com/PumpkinSeed/locker/internal/syncutil"
+	"github.com/PumpkinSeed/locker/internal/etcd/request"
 )
 
 // The tests in this file use the public API, because they depend on how a client is created.
 
-func init() { lease.IgnoreSuspension() }
-
-const (
-	ttl     = 15 // seconds
-	timeout = 5 * time.Second
-)
-
-// A world is a cluster whose three members are at the endpoints "a", "b" and "c".
-type world struct {
-	*memetcd.Cluster
-	t         *testing.T
-	listeners sync.Map // endpoint -> *bufconn.Listener
-	stop      map[string]func()
-
-	loginTime   atomic.Int64 // a time.Duration
-	certificate atomic.Bool  // clients have a certificate for a user without permissions
-	logins      atomic.Int64
-	passwords   atomic.Int64 // the logins that make etcd check one
-	open        sync.Map     // client connection -> endpoint
-}
-
-var all = []string{"a", "b", "c"}
-
-// newWorld returns a cluster with a root user. It serves the given endpoints.
-func newWorld(t *testing.T, endpoints ...string) *world {
-	w := &world{Cluster: memetcd.New(memetcd.Config{Members: 3}), t: t, stop: map[string]func(){}}
-	t.Cleanup(w.Close)
-	_, err := w.Leader().UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "secret"})
-	require.NoError(t, err)
-	_, err = w.Leader().UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"})
-	require.NoError(t, err)
-	for _, endpoint := range endpoints {
-		w.serve(endpoint)
-	}
-	return w
-}
-
-func (w *world) enableAuth() {
-	_, err := w.Leader().AuthEnable(w.t.Context(), &pb.AuthEnableRequest{})
-	require.NoError(w.t, err)
-}
-
-func (w *world) serve(endpoint string) {
-	asCertificate := func(err error) error {
-		if w.certificate.Load() && errors.Is(rpctypes.Error(err), rpctypes.ErrUserEmpty) {
-			return rpctypes.ErrGRPCPermissionDenied
-		}
-		return err
-	}
-	unary := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-		if login, ok := req.(*pb.AuthenticateRequest); ok {
-			w.logins.Add(1)
-			if login.Password != "" {
-				w.passwords.Add(1)
-			}
-			syncutil.Sleep(ctx, time.Duration(w.loginTime.Load()))
-		}
-		resp, err := handle(ctx, req)
-		return resp, asCertificate(err)
-	}
-	stream := func(server any, s grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-		return asCertificate(handle(server, s))
-	}
-	listener := bufconn.Listen(1 << 16)
-	w.stop[endpoint] = sync.OnceFunc(w.Members()[endpoint[0]-'a'].Serve(listener, grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream)))
-	w.t.Cleanup(w.stop[endpoint])
-	w.listeners.Store(endpoint, listener)
-}
-
-type trackedConn struct {
-	net.Conn
-	w *world
-}
-
-func (c *trackedConn) Close() error {
-	c.w.open.Delete(c)
-	return c.Conn.Close()
-}
-
-func (w *world) dial(ctx context.Context, endpoint string) (net.Conn, error) {
-	listener, ok := w.listeners.Load(endpoint)
-	if !ok {
-		return nil, errors.New("connection refused")
-	}
-	raw, err := listener.(*bufconn.Listener).DialContext(ctx)
-	if err != nil {
-		return nil, err
-	}
-	c := &trackedConn{raw, w}
-	w.open.Store(c, endpoint)
-	return c, nil
-}
-
-// connections returns the endpoint of each open connection, sorted.
-func (w *world) connections() (endpoints []string) {
-	synctest.Wait()
-	for _, endpoint := range w.open.Range {
-		endpoints = append(endpoints, endpoint.(string))
-	}
-	slices.Sort(endpoints)
-	return endpoints
-}
-
-// config returns a configuration with root's password.
-func (w *world) config(endpoints ...string) clientv3.Config {
-	return clientv3.Config{
-		Endpoints: endpoints, Username: "root", Password: "secret",
-		DialOptions: []grpc.DialOption{grpc.WithContextDialer(w.dial)}, Logger: clientv3.NewCtxClient(w.t.Context()).GetLogger(),
-	}
-}
-
-func blocking(config clientv3.Config) clientv3.Config {
-	config.DialOptions = append(config.DialOptions, grpc.WithBlock()) //lint:ignore SA1019 programs use it
-	return config
-}
-
-func (w *world) fromConfig(ctx context.Context, config clientv3.Config) locker.Client {
-	c, err := locker.NewFromConfig(ctx, config, ttl, locker.WithTimeout(timeout))
-	require.NoError(w.t, err)
-	w.t.Cleanup(func() { c.Close() })
-	return c
-}
-
-// fromClient doesn't count the login of the program's own etcd client.
-func (w *world) fromClient(ctx context.Context, config clientv3.Config) (locker.Client, *clientv3.Client) {
-	etcd, err := clientv3.New(config)
-	require.NoError(w.t, err)
-	w.t.Cleanup(func() { etcd.Close() })
-	w.logins.Store(0)
-	c, err := locker.NewFromClient(ctx, etcd, ttl, locker.WithTimeout(timeout))
-	require.NoError(w.t, err)
-	w.t.Cleanup(func() { c.Close() })
-	return c, etcd
-}
-
-// A way creates a client from a configuration. It also returns the program's etcd client, if any.
-type way func(*world, context.Context, clientv3.Config) (locker.Client, *clientv3.Client)
-
-// eachWay runs a test in virtual time for each way to create a client.
-func eachWay(t *testing.T, test func(*testing.T, *world, way)) {
-	for name, create := range map[string]way{
-		"NewFromConfig": func(w *world, ctx context.Context, config clientv3.Config) (locker.Client, *clientv3.Client) {
-			return w.fromConfig(ctx, config), nil
-		},
-		"NewFromConfig, WithBlock": func(w *world, ctx context.Context, config clientv3.Config) (locker.Client, *clientv3.Client) {
-			return w.fromConfig(ctx, blocking(config)), nil
-		},
-		"NewFromClient": (*world).fromClient,
-		"NewFromClient, WithBlock": func(w *world, ctx context.Context, config clientv3.Config) (locker.Client, *clientv3.Client) {
-			return w.fromClient(ctx, blocking(config))
-		},
-		"NewFromClient, locker.Config": func(w *world, ctx context.Context, config clientv3.Config) (locker.Client, *clientv3.Client) {
-			config.DialTimeout, config.DialOptions = timeout, append(locker.Config(all, timeout).DialOptions, config.DialOptions...)
-			return w.fromClient(ctx, config)
-		},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { test(t, newWorld(t, all...), create) })
-		})
-	}
-}
-
-// hold acquires a lock. The returned function waits for two TTLs, and checks that it is still held.
-func (w *world) hold(c locker.Client) (survives func()) {
-	report := c.Lock("held", "value", nil)
-	require.NoError(w.t, report.Err)
-	return func() {
-		w.t.Helper()
-		time.Sleep(2 * ttl * time.Second)
-		require.True(w.t, report.Held(), "the lock was lost")
-	}
-}
-
-// work acquires and releases a lock.
-func work(c locker.Client) error {
-	_, err := c.TryDo(context.Background(), "work", "value", func(context.Context, int64) error { return nil })
-	return err
-}
-
 func TestClient_OneLoginPerAuthToken(t *testing.T) {
-	eachWay(t, func(t *testing.T, w *world, create way) {
-		w.enableAuth()
-		w.loginTime.Store(int64(80 * time.Millisecond))
-		c, etcd := create(w, context.Background(), w.config(all...))
-		survives := w.hold(c)
+	eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
+		cluster.enableAuth()
+		cluster.setLoginTime(80 * time.Millisecond)
+		c, etcd := create(context.Background(), cluster.config(all...))
+		survives := hold(t, c)
 		first := 1
 		if etcd != nil { // locker starts with its auth token
 			first = 0
@@ -221,8 +34,8 @@ func TestClient_OneLoginPerAuthToken(t *testing.T) {
 		for rejections := range 3 {
 			require.NoError(t, work(c))
 			survives()
-			require.EqualValues(t, first+rejections, w.logins.Load())
-			w.ExpireTokens()
+			require.EqualValues(t, first+rejections, cluster.logins.Load())
+			cluster.ExpireTokens()
 		}
 		if etcd != nil {
 			_, err := etcd.Put(t.Context(), "own", "value")
@@ -236,20 +49,20 @@ func TestClient_OneLoginPerAuthToken(t *testing.T) {
 func TestClient_OneContextForBoth(t *testing.T) {
 	for name, password := range map[string]bool{"password": true, "no password": false} {
 		t.Run(name, func(t *testing.T) {
-			eachWay(t, func(t *testing.T, w *world, create way) {
+			eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
-				config := w.config(all...)
+				config := cluster.config(all...)
 				if config.Context = ctx; password {
-					w.enableAuth()
+					cluster.enableAuth()
 				} else {
 					config.Username, config.Password = "", ""
 				}
-				c, _ := create(w, ctx, config)
-				w.hold(c)()
+				c, _ := create(ctx, config)
+				hold(t, c)()
 				cancel()
 				time.Sleep(timeout + time.Second) // too short for the lease to expire
-				keys, leases := w.Size()
+				keys, leases := cluster.Size()
 				require.Zero(t, keys)
 				require.Zero(t, leases)
 				require.NoError(t, c.Close())
@@ -265,17 +78,17 @@ func TestClient_AuthenticationIsEnabledLater(t *testing.T) {
 		"request": {false, true}, "keepalive": {false, false}, "request, certificate": {true, true}, "keepalive, certificate": {true, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			eachWay(t, func(t *testing.T, w *world, create way) {
-				w.certificate.Store(c.certificate)
-				client, _ := create(w, context.Background(), w.config(all...))
-				survives := w.hold(client)
+			eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
+				cluster.certificate.Store(c.certificate)
+				client, _ := create(context.Background(), cluster.config(all...))
+				survives := hold(t, client)
 				survives()
-				require.EqualValues(t, 1, w.logins.Load())
-				if w.enableAuth(); c.request {
+				require.EqualValues(t, 1, cluster.logins.Load())
+				if cluster.enableAuth(); c.request {
 					require.NoError(t, work(client))
 				}
 				survives()
-				require.EqualValues(t, 2, w.logins.Load())
+				require.EqualValues(t, 2, cluster.logins.Load())
 			})
 		})
 	}
@@ -283,30 +96,30 @@ func TestClient_AuthenticationIsEnabledLater(t *testing.T) {
 
 func TestClient_FollowsSetEndpoints(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, all...)
-		w.enableAuth()
-		c, etcd := w.fromClient(context.Background(), w.config("b"))
-		survives := w.hold(c)
+		cluster := newLoginCluster(t, all...)
+		cluster.enableAuth()
+		c, etcd := cluster.fromClient(context.Background(), cluster.config("b"))
+		survives := hold(t, c)
 		etcd.SetEndpoints("c")
-		w.stop["b"]()
+		cluster.servers.Stop("b")
 		require.NoError(t, work(c))
 		survives()
 
 		etcd.SetEndpoints("a") // "c" keeps running
 		survives()
-		require.Equal(t, []string{"a", "a"}, w.connections(), "the program's connection and locker's")
+		require.Equal(t, []string{"a", "a"}, cluster.servers.Connections(), "the program's connection and locker's")
 	})
 }
 
 // The client keeps its connections while the program's etcd client has no endpoints.
 func TestClient_EmptySetEndpoints(t *testing.T) {
-	for _, password := range []string{"", "secret"} {
+	for _, password := range []string{"", request.RootPassword} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, all...)
-			config := w.config(all...)
+			cluster := newLoginCluster(t, all...)
+			config := cluster.config(all...)
 			config.Password = password
-			c, etcd := w.fromClient(context.Background(), config)
-			survives := w.hold(c)
+			c, etcd := cluster.fromClient(context.Background(), config)
+			survives := hold(t, c)
 
 			etcd.SetEndpoints()
 			survives()
@@ -330,12 +143,11 @@ func TestClient_UnusualEndpoints(t *testing.T) {
 		"unix:///run/100%":             "unix:///run/100%",
 	}
 	for endpoint, address := range addresses {
-		eachWay(t, func(t *testing.T, w *world, create way) {
-			listener, _ := w.listeners.Load("b")
-			w.listeners.Store(address, listener)
-			c, etcd := create(w, context.Background(), w.config("a", "mis\ttyped", "", endpoint))
+		eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
+			cluster.servers.ServeMember(address, cluster.Members()[1])
+			c, etcd := create(context.Background(), cluster.config("a", "mis\ttyped", "", endpoint))
 
-			w.stop["a"]()
+			cluster.servers.Stop("a")
 			require.NoError(t, work(c), "%q", endpoint)
 
 			if etcd != nil {
@@ -352,24 +164,24 @@ func TestClient_EtcdClientIsClosed(t *testing.T) {
 	for name, duringLogin := range map[string]bool{"idle": false, "during a login": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				w := newWorld(t, all...)
-				w.enableAuth()
-				c, etcd := w.fromClient(context.Background(), w.config(all...))
-				w.hold(c)()
-				require.Len(t, w.connections(), 2*len(all))
+				cluster := newLoginCluster(t, all...)
+				cluster.enableAuth()
+				c, etcd := cluster.fromClient(context.Background(), cluster.config(all...))
+				hold(t, c)()
+				require.Len(t, cluster.servers.Connections(), 2*len(all))
 				var calls sync.WaitGroup
 				if duringLogin {
-					w.loginTime.Store(int64(time.Hour))
-					w.ExpireTokens()
+					cluster.setLoginTime(time.Hour)
+					cluster.ExpireTokens()
 					calls.Go(func() { assert.ErrorIs(t, work(c), failure.ErrConnClosed) })
 					time.Sleep(time.Second)
-					require.EqualValues(t, 1, w.logins.Load())
+					require.EqualValues(t, 1, cluster.logins.Load())
 				}
 				closed := time.Now()
 				etcd.Close()
 				calls.Wait()
 				require.ErrorIs(t, work(c), failure.ErrConnClosed)
-				require.Empty(t, w.connections())
+				require.Empty(t, cluster.servers.Connections())
 				require.Less(t, time.Since(closed), time.Second)
 			})
 		})
@@ -381,15 +193,15 @@ func TestNewFromConfig_SlowFirstLogin(t *testing.T) {
 	for _, dialTimeout := range []time.Duration{timeout / 2, 4 * timeout} {
 		limit := max(dialTimeout, timeout)
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, all...)
-			w.enableAuth()
-			config := w.config(all...)
+			cluster := newLoginCluster(t, all...)
+			cluster.enableAuth()
+			config := cluster.config(all...)
 			config.DialTimeout = dialTimeout
-			w.loginTime.Store(int64(limit - 100*time.Millisecond))
-			w.fromConfig(context.Background(), config)
-			require.LessOrEqual(t, w.logins.Load(), int64(2), "the login and its backstop")
+			cluster.setLoginTime(limit - 100*time.Millisecond)
+			cluster.fromConfig(context.Background(), config)
+			require.LessOrEqual(t, cluster.logins.Load(), int64(2), "the login and its backstop")
 
-			w.loginTime.Store(int64(time.Hour))
+			cluster.setLoginTime(time.Hour)
 			began := time.Now()
 			_, err := locker.NewFromConfig(context.Background(), config, ttl, locker.WithTimeout(timeout))
 			require.ErrorIs(t, err, failure.ErrNoAnswer)
@@ -401,18 +213,18 @@ func TestNewFromConfig_SlowFirstLogin(t *testing.T) {
 // With grpc.WithBlock, NewFromConfig waits for etcd until DialTimeout, as clientv3.New does.
 func TestNewFromConfig_WithBlockWaitsForEtcd(t *testing.T) {
 	const dialTimeout = 6 * timeout
-	for _, password := range []string{"", "secret"} {
+	for _, password := range []string{"", request.RootPassword} {
 		for _, late := range []time.Duration{2 * timeout, dialTimeout - time.Second, dialTimeout + time.Second} {
 			t.Run(fmt.Sprintf("password %q, etcd %v late", password, late), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					w, began := newWorld(t), time.Now()
+					cluster, began := newLoginCluster(t), time.Now()
 					var starting sync.WaitGroup
 					defer starting.Wait()
 					starting.Go(func() {
 						time.Sleep(late)
-						w.serve("a")
+						cluster.servers.Serve("a", cluster.Cluster)
 					})
-					config := blocking(w.config(all...))
+					config := blocking(cluster.config(all...))
 					config.Password, config.DialTimeout = password, dialTimeout
 					c, err := locker.NewFromConfig(context.Background(), config, ttl, locker.WithTimeout(timeout))
 					if late < dialTimeout {
@@ -431,21 +243,19 @@ func TestNewFromConfig_WithBlockWaitsForEtcd(t *testing.T) {
 // AutoSyncInterval replaces the endpoints with those of the voting members that have started.
 func TestNewFromConfig_AutoSyncInterval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, all...)
-		w.enableAuth()
+		cluster := newLoginCluster(t, all...)
+		cluster.enableAuth()
 		var members atomic.Pointer[[]*pb.Member]
 		members.Store(new([]*pb.Member))
-		config := w.config("a")
+		config := intercepted(cluster.config("a"), func(rpc request.RPC) error {
+			if list, ok := rpc.Reply.(*pb.MemberListResponse); ok { // memetcd doesn't implement it
+				list.Members = *members.Load()
+				return nil
+			}
+			return rpc.Send()
+		})
 		config.AutoSyncInterval = 5 * time.Second
-		config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(
-			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				if list, ok := reply.(*pb.MemberListResponse); ok { // memetcd doesn't implement it
-					list.Members = *members.Load()
-					return nil
-				}
-				return invoke(ctx, method, req, reply, cc, opts...)
-			}))
-		survives := w.hold(w.fromConfig(context.Background(), config))
+		survives := hold(t, cluster.fromConfig(context.Background(), config))
 		a, b, c := []string{"a"}, []string{"b"}, []string{"c"}
 		for _, step := range []struct {
 			members []*pb.Member
@@ -458,25 +268,25 @@ func TestNewFromConfig_AutoSyncInterval(t *testing.T) {
 		} {
 			members.Store(&step.members)
 			survives()
-			require.Equal(t, step.want, w.connections())
+			require.Equal(t, step.want, cluster.servers.Connections())
 		}
-		require.EqualValues(t, 1, w.logins.Load())
+		require.EqualValues(t, 1, cluster.logins.Load())
 	})
 }
 
 // The version check adds no login to clientv3's own, and its timeout is like any other.
 func TestNewFromConfig_RejectOldCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, all...)
-		config := w.config(all...)
+		cluster := newLoginCluster(t, all...)
+		config := cluster.config(all...)
 		config.RejectOldCluster, config.DialTimeout = true, timeout
-		w.enableAuth()
+		cluster.enableAuth()
 		etcd, err := clientv3.New(config)
 		require.NoError(t, err)
 		etcd.Close()
-		logins := w.logins.Swap(0)
-		require.NoError(t, work(w.fromConfig(t.Context(), config)))
-		require.Equal(t, logins, w.logins.Load())
+		logins := cluster.logins.Swap(0)
+		require.NoError(t, work(cluster.fromConfig(t.Context(), config)))
+		require.Equal(t, logins, cluster.logins.Load())
 
 		config.Username, config.Endpoints = "", []string{"unreachable"}
 		_, err = locker.NewFromConfig(t.Context(), config, ttl)

@@ -2,6 +2,7 @@ package request
 
 import (
 	"context"
+	"net"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -14,10 +15,11 @@ import (
 
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 func TestObserve_SecondClusterFailsAllRequests(t *testing.T) {
-	conn := newConn(t)
+	conn := connectToNothing(t)
 	require.NoError(t, conn.Observe(&pb.ResponseHeader{ClusterId: 0xa, RaftTerm: 5}))
 	require.NoError(t, conn.Usable())
 	err := conn.Observe(&pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 7})
@@ -34,16 +36,17 @@ func TestObserve_SecondClusterFailsAllRequests(t *testing.T) {
 // logs in.
 func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		e.start("a", e.newCluster(0xa))
-		e.start("b", e.newCluster(0xb))
+		servers := NewServers(t)
+		servers.Serve("a", newSecuredCluster(t, 0xa))
+		servers.Serve("b", newSecuredCluster(t, 0xb))
 		var logins atomic.Int64
-		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if login, _ := req.(*pb.AuthenticateRequest); login.GetName() != "" && ctx.Err() == nil {
+		countLogins := Intercept(func(rpc RPC) error {
+			if login, _ := rpc.Request.(*pb.AuthenticateRequest); login.GetName() != "" && rpc.Ctx.Err() == nil {
 				logins.Add(1)
 			}
-			return invoke(ctx, method, req, reply, cc, opts...)
+			return rpc.Send()
 		})
+		conn := logInTo(t, servers, countLogins)
 		require.ErrorIs(t, conn.start(), failure.ErrTwoClusters)
 		for range 2 {
 			logins.Store(0)
@@ -55,7 +58,7 @@ func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
 		}
 		require.Zero(t, logins.Load())
 
-		e.end("b")
+		servers.Stop("b")
 		for range 45 {
 			time.Sleep(time.Second)
 			conn.Settle()
@@ -68,18 +71,20 @@ func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
 // identity check for a TTL.
 func TestSettle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		clusters := map[string]*memetcd.Cluster{"a": e.newCluster(0xa), "b": e.newCluster(0xb)}
-		e.start("a", clusters["a"])
-		conn := e.newConn()
+		servers := NewServers(t)
+		clusters := map[string]*memetcd.Cluster{"a": newSecuredCluster(t, 0xa), "b": newSecuredCluster(t, 0xb)}
+		servers.Serve("a", clusters["a"])
+		conn := logInTo(t, servers)
 		require.NoError(t, conn.read(time.Second)) // makes "a" the original cluster
 		settle := func(seconds int, names ...string) {
 			for name, cluster := range clusters {
-				switch runs := e.stop[name] != nil; {
-				case runs && !slices.Contains(names, name):
-					e.end(name)
-				case !runs && slices.Contains(names, name):
-					e.start(name, cluster)
+				running := slices.Contains(servers.running(), name)
+				wanted := slices.Contains(names, name)
+				switch {
+				case running && !wanted:
+					servers.Stop(name)
+				case wanted && !running:
+					servers.Serve(name, cluster)
 				}
 			}
 			for range seconds {
@@ -110,13 +115,16 @@ func TestSettle(t *testing.T) {
 // Settle works even if connecting takes longer than the interval between identity checks.
 func TestSettle_FarFromEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		e.delay = 1200 * time.Millisecond
-		e.start("a", e.newCluster(0xa))
-		conn := e.newConn()
+		servers := NewServers(t)
+		servers.Serve("a", newSecuredCluster(t, 0xa))
+		slowDialer := grpc.WithContextDialer(func(ctx context.Context, endpoint string) (net.Conn, error) {
+			syncutil.Sleep(ctx, 1200*time.Millisecond)
+			return servers.dial(ctx, endpoint)
+		})
+		conn := logIn(t, ttl, []string{"a", "b"}, slowDialer)
 		require.NoError(t, conn.read(time.Minute))
-		e.end("a")
-		e.start("a", e.newCluster(0xb))
+		servers.Stop("a")
+		servers.Serve("a", newSecuredCluster(t, 0xb))
 		require.ErrorIs(t, conn.read(time.Minute), failure.ErrTwoClusters)
 		for range 20 {
 			time.Sleep(time.Second)

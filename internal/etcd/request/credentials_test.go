@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"reflect"
-	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -15,38 +14,32 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcd/request"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// intercepted returns the configuration with one more interceptor.
-func intercepted(config clientv3.Config, interceptor grpc.UnaryClientInterceptor) clientv3.Config {
-	config.DialOptions = append(slices.Clip(config.DialOptions), grpc.WithChainUnaryInterceptor(interceptor))
-	return config
-}
-
 // The client recognizes a rejected auth token and a rejected password inside other errors.
 func TestClient_InterceptorWrapsErrors(t *testing.T) {
-	wrap := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-		if err := invoke(ctx, method, req, reply, cc, opts...); err != nil {
-			return fmt.Errorf("%s: %w", method, err)
+	wrap := func(rpc request.RPC) error {
+		if err := rpc.Send(); err != nil {
+			return fmt.Errorf("%s: %w", rpc.Method, err)
 		}
 		return nil
 	}
-	eachWay(t, func(t *testing.T, w *world, create way) {
-		w.enableAuth()
-		config := w.config(all...)
+	eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
+		cluster.enableAuth()
+		config := cluster.config(all...)
 		password := "outdated"
 		err := locker.UsePassword(&config, "root", func(context.Context) (string, error) { return password, nil })
 		require.NoError(t, err)
-		password = "secret"
-		c, _ := create(w, context.Background(), intercepted(config, wrap))
+		password = request.RootPassword
+		c, _ := create(context.Background(), intercepted(config, wrap))
 
-		w.ExpireTokens()
+		cluster.ExpireTokens()
 		require.NoError(t, work(c))
 	})
 }
@@ -55,15 +48,15 @@ func TestClient_InterceptorWrapsErrors(t *testing.T) {
 func TestClient_SwallowedLogins(t *testing.T) {
 	for _, endpoints := range [][]string{{"a"}, all} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, all...)
-			w.enableAuth()
-			c := w.fromConfig(context.Background(), w.config(endpoints...))
+			cluster := newLoginCluster(t, all...)
+			cluster.enableAuth()
+			c := cluster.fromConfig(context.Background(), cluster.config(endpoints...))
 
-			w.loginTime.Store(int64(time.Hour))
-			w.ExpireTokens()
+			cluster.setLoginTime(time.Hour)
+			cluster.ExpireTokens()
 			require.ErrorIs(t, work(c), locker.ErrNoAnswer)
 
-			w.loginTime.Store(0)
+			cluster.setLoginTime(0)
 			time.Sleep(time.Minute)
 			require.NoError(t, work(c))
 		})
@@ -95,16 +88,17 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 	}
 	for _, credential := range []string{"none", "password", "JWT"} {
 		t.Run(credential, func(t *testing.T) {
-			eachWay(t, func(t *testing.T, w *world, create way) {
+			eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
 				var next atomic.Pointer[error]
-				config := intercepted(w.config(all...), func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-					if err := next.Swap(nil); err != nil {
+				config := intercepted(cluster.config(all...), func(rpc request.RPC) error {
+					err := next.Swap(nil)
+					if err != nil {
 						return *err
 					}
-					return invoke(ctx, method, req, reply, cc, opts...)
+					return rpc.Send()
 				})
 				if credential == "password" {
-					w.enableAuth()
+					cluster.enableAuth()
 				} else {
 					config.Username, config.Password = "", ""
 				}
@@ -114,7 +108,7 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 				etcd, err := clientv3.New(config)
 				require.NoError(t, err)
 				defer etcd.Close()
-				c, _ := create(w, context.Background(), config)
+				c, _ := create(context.Background(), config)
 				require.NoError(t, c.Lock("held", "value", nil).Err)
 
 				for _, rejection := range rejections {
@@ -135,22 +129,22 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 // stream with the old one.
 func TestNewFromClient_ReplacedJWT(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, all...)
-		w.enableAuth()
+		cluster := newLoginCluster(t, all...)
+		cluster.enableAuth()
 		issue := func() string {
-			resp, err := w.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "secret"})
+			resp, err := cluster.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: request.RootPassword})
 			require.NoError(t, err)
 			return resp.Token
 		}
-		config := blocking(w.config(all...))
+		config := blocking(cluster.config(all...))
 		config.Username, config.Password = "", ""
 		setJWT(t, &config, issue())
-		c, etcd := w.fromClient(context.Background(), config)
-		survives := w.hold(c)
+		c, etcd := cluster.fromClient(context.Background(), config)
+		survives := hold(t, c)
 		survives()
 
 		synctest.Wait()
-		w.ExpireTokens()
+		cluster.ExpireTokens()
 		setJWT(t, etcd, issue())
 		work(c) // orders that assignment before the client's next stream
 		survives()
@@ -159,37 +153,37 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 }
 
 // runJobs creates, uses and closes a client several times, and returns the number of logins.
-func (w *world) runJobs(etcd *clientv3.Client) (logins int) {
-	w.passwords.Store(0)
+func runJobs(t *testing.T, cluster *loginCluster, etcd *clientv3.Client) (logins int) {
+	cluster.passwords.Store(0)
 	for range 5 {
-		c, err := locker.NewFromClient(w.t.Context(), etcd, ttl)
-		require.NoError(w.t, err)
-		require.NoError(w.t, work(c))
-		require.NoError(w.t, c.Close())
+		c, err := locker.NewFromClient(t.Context(), etcd, ttl)
+		require.NoError(t, err)
+		require.NoError(t, work(c))
+		require.NoError(t, c.Close())
 	}
-	return int(w.passwords.Load())
+	return int(cluster.passwords.Load())
 }
 
 // Each client starts with the newest auth token, whether the etcd client or an earlier client has
 // obtained it.
 func TestNewFromClient_ClientPerJob(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, all...)
-		w.enableAuth()
-		etcd, err := clientv3.New(w.config(all...))
+		cluster := newLoginCluster(t, all...)
+		cluster.enableAuth()
+		etcd, err := clientv3.New(cluster.config(all...))
 		require.NoError(t, err)
 		defer etcd.Close()
-		require.Zero(t, w.runJobs(etcd))
+		require.Zero(t, runJobs(t, cluster, etcd))
 
 		for range 2 {
-			w.ExpireTokens()
-			require.Equal(t, 1, w.runJobs(etcd))
+			cluster.ExpireTokens()
+			require.Equal(t, 1, runJobs(t, cluster, etcd))
 		}
 
-		w.ExpireTokens()
+		cluster.ExpireTokens()
 		_, err = etcd.Get(t.Context(), "key")
 		require.NoError(t, err)
-		require.Zero(t, w.runJobs(etcd))
+		require.Zero(t, runJobs(t, cluster, etcd))
 	})
 }
 
@@ -197,15 +191,15 @@ func TestNewFromClient_ClientPerJob(t *testing.T) {
 func TestNewFromClient_AfterARestore(t *testing.T) {
 	for _, endpoints := range [][]string{{"a"}, all} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, all...)
-			w.enableAuth()
-			backup := w.Snapshot()
-			etcd, err := clientv3.New(w.config(endpoints...))
+			cluster := newLoginCluster(t, all...)
+			cluster.enableAuth()
+			backup := cluster.Snapshot()
+			etcd, err := clientv3.New(cluster.config(endpoints...))
 			require.NoError(t, err)
 			defer etcd.Close()
 
-			w.Restore(backup)
-			require.Equal(t, 1, w.runJobs(etcd))
+			cluster.Restore(backup)
+			require.Equal(t, 1, runJobs(t, cluster, etcd))
 		})
 	}
 }
@@ -214,13 +208,13 @@ func TestNewFromClient_AfterARestore(t *testing.T) {
 func TestNewFromClient_SlowStart(t *testing.T) {
 	for _, latency := range []time.Duration{200 * time.Millisecond, 450 * time.Millisecond, 900 * time.Millisecond} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, all...)
-			w.enableAuth()
-			slow := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				syncutil.Sleep(ctx, latency)
-				return invoke(ctx, method, req, reply, cc, opts...)
+			cluster := newLoginCluster(t, all...)
+			cluster.enableAuth()
+			slow := func(rpc request.RPC) error {
+				syncutil.Sleep(rpc.Ctx, latency)
+				return rpc.Send()
 			}
-			etcd, err := clientv3.New(intercepted(w.config(all...), slow))
+			etcd, err := clientv3.New(intercepted(cluster.config(all...), slow))
 			require.NoError(t, err)
 			defer etcd.Close()
 
@@ -228,7 +222,7 @@ func TestNewFromClient_SlowStart(t *testing.T) {
 			require.NoError(t, err)
 			defer c.Close()
 			time.Sleep(time.Minute)
-			require.EqualValues(t, 1, w.passwords.Load(), "only the etcd client logs in, at a latency of %v", latency)
+			require.EqualValues(t, 1, cluster.passwords.Load(), "only the etcd client logs in, at a latency of %v", latency)
 		})
 	}
 }
@@ -236,11 +230,9 @@ func TestNewFromClient_SlowStart(t *testing.T) {
 // If the program attaches an auth token that stays invalid, the error is no timeout.
 func TestNewFromConfig_OwnAuthTokenIsInvalid(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		config := newWorld(t, all...).config(all...)
+		config := newLoginCluster(t, all...).config(all...)
 		config.Username, config.Password = "", ""
-		reject := func(context.Context, string, any, any, *grpc.ClientConn, grpc.UnaryInvoker, ...grpc.CallOption) error {
-			return rpctypes.ErrGRPCInvalidAuthToken
-		}
+		reject := func(request.RPC) error { return rpctypes.ErrGRPCInvalidAuthToken }
 
 		_, err := locker.NewFromConfig(t.Context(), intercepted(config, reject), ttl)
 		require.ErrorIs(t, err, rpctypes.ErrInvalidAuthToken)

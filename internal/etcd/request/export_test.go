@@ -10,9 +10,9 @@ import (
 // NewStarvedConn returns a Conn to a healthy cluster, whose [Conn.Starvation] is always the given
 // time. Real starvation is impossible in virtual time, where no goroutine waits for a CPU.
 func NewStarvedConn(t *testing.T, starvation time.Duration, options ...grpc.DialOption) *Conn {
-	e := newEndpoints(t)
-	e.start("a", e.openCluster())
-	conn := logIn(t, ttl, []string{"a"}, append(options, e.dialer())...)
+	servers := NewServers(t)
+	servers.Serve("a", newOpenCluster(t))
+	conn := logIn(t, ttl, []string{"a"}, append(options, servers.DialOption())...)
 	d := &conn.pauses
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -44,7 +44,7 @@ type manualConn struct {
 
 func newManualConn(t *testing.T) *manualConn {
 	etcd := manualEtcd{requests: make(chan chan int64)}
-	conn := connectTo(t, etcd, etcd)
+	conn := connectToFakes(t, etcd, etcd)
 	return &manualConn{conn, t, etcd, conn.pick(t)}
 }
 

@@ -30,7 +30,8 @@ func TestLogin_UnresponsiveMember(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			cluster, network := newSecuredNetwork(t, 3)
 			var logins atomic.Int64
-			conn := logIn(t, ttl, network.Endpoints(), userOptions(network, countSuccesses[*pb.AuthenticateRequest](&logins))...)
+			options := withLink(network, countSuccesses[*pb.AuthenticateRequest](&logins))
+			conn := logIn(t, ttl, network.Endpoints(), options...)
 			require.NoError(t, conn.start())
 			time.Sleep(authTokenGrace)
 			cluster.ExpireTokens()
@@ -57,13 +58,7 @@ func TestLogin_SlowWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = 2 * time.Second
-		conn := newUserConn(t, network,
-			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				if _, ok := req.(*pb.LeaseGrantRequest); ok {
-					time.Sleep(2500 * ms)
-				}
-				return invoke(ctx, method, req, reply, cc, opts...)
-			})
+		conn := logInOver(t, network, delayRequests[*pb.LeaseGrantRequest](2500*ms))
 		require.NoError(t, conn.start())
 		time.Sleep(time.Minute)
 		before := network.Logins()
@@ -79,7 +74,7 @@ func TestLogin_SlowWrites(t *testing.T) {
 func TestLogin_FirstRequestIsRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		cluster.ExpireTokens()
 		require.NoError(t, conn.start())
 		network.Pause(2)
@@ -96,13 +91,7 @@ func TestLogin_RejectedDuringGracePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		var requests atomic.Int64
-		conn := newUserConn(t, network,
-			func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-				if _, ok := req.(*pb.TxnRequest); ok {
-					requests.Add(1)
-				}
-				return invoke(ctx, method, req, reply, cc, opts...)
-			})
+		conn := logInOver(t, network, countAttempts[*pb.TxnRequest](&requests))
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute)) // logs in
 		cluster.ExpireTokens()
@@ -120,7 +109,7 @@ func TestLogin_RejectedDuringGracePeriod(t *testing.T) {
 func TestLogin_EndsTheBackoff(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, network := newSecuredNetwork(t, 3)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		first := conn.session.Known()
 		retried := make([]time.Time, 10)
 		var all sync.WaitGroup
@@ -147,7 +136,7 @@ func TestLogin_EndsTheBackoff(t *testing.T) {
 func TestLogin_UnresponsiveEtcd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		cluster.Leader().Pause()
 		defer cluster.Leader().Resume(0)
 		conn.rejectAuthToken(t)
@@ -164,7 +153,7 @@ func TestLogin_UnresponsiveEtcd(t *testing.T) {
 func TestLogin_OnceForAllRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
 		for range 3 {
 			time.Sleep(authTokenGrace)
@@ -190,7 +179,7 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = 5 * time.Second
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Minute))
 		before := network.Logins()
 		cluster.ExpireTokens()
@@ -203,18 +192,19 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 // connection too, and all log in at the moment etcd is back.
 func TestLogin_OnceAfterAnOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		cluster := e.newCluster(1)
-		e.start("a", cluster)
+		servers := NewServers(t)
+		cluster := newSecuredCluster(t, 1)
+		servers.Serve("a", cluster)
 		var logins atomic.Int64
-		conn := e.newConn(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			err := invoke(ctx, method, req, reply, cc, opts...)
-			if _, ok := req.(*pb.AuthenticateRequest); ok && status.Code(err) != codes.Unavailable {
+		countLogins := Intercept(func(rpc RPC) error {
+			err := rpc.Send()
+			if _, ok := rpc.Request.(*pb.AuthenticateRequest); ok && status.Code(err) != codes.Unavailable {
 				logins.Add(1)
 			}
 			return err
 		})
-		e.end("a")
+		conn := logInTo(t, servers, countLogins)
+		servers.Stop("a")
 		synctest.Wait()
 		conn.rejectAuthToken(t)
 		logins.Store(0)
@@ -228,7 +218,7 @@ func TestLogin_OnceAfterAnOutage(t *testing.T) {
 			}
 		})
 		time.Sleep(time.Minute)
-		e.start("a", cluster)
+		servers.Serve("a", cluster)
 		opening.Wait()
 		require.EqualValues(t, 1, logins.Load())
 	})
@@ -240,7 +230,7 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = 2 * time.Second
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Minute))
 		time.Sleep(authTokenGrace)
 		before := network.Logins()
@@ -259,7 +249,7 @@ func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = 2 * time.Second
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Minute))
 		time.Sleep(authTokenGrace)
 		cluster.ExpireTokens()
@@ -276,7 +266,7 @@ func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 func TestLogin_NotForAProbe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		on := conn.pick(t).Route
 		time.Sleep(authTokenGrace)
 		cluster.ExpireTokens()
@@ -295,7 +285,7 @@ func TestLogin_NotForAProbe(t *testing.T) {
 func TestLogin_RejectedStream(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, network := newSecuredNetwork(t, 3)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		s, err := conn.pick(t).OpenRenewals(t.Context(), t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
@@ -315,14 +305,15 @@ func TestLogin_CertificateOfAnotherUser(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		network.TokenTime = time.Second
-		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			err := invoke(ctx, method, req, reply, cc, opts...)
+		certificate := Intercept(func(rpc RPC) error {
+			err := rpc.Send()
 			// etcd takes the user from the certificate.
 			if errors.Is(rpctypes.Error(err), rpctypes.ErrUserEmpty) {
 				err = rpctypes.ErrGRPCPermissionDenied
 			}
 			return err
 		})
+		conn := logInOver(t, network, certificate)
 		time.Sleep(authTokenGrace)
 		cluster.ExpireTokens()
 		ctx, giveUp := context.WithCancel(t.Context())
@@ -341,18 +332,21 @@ func TestLogin_IgnoresOtherAuthTokens(t *testing.T) {
 		strict bool // as etcd 3.4.13
 		ctx    context.Context
 	}{"the caller's": {false, other}, "the caller's, etcd 3.4.13": {true, other}, "an expired one, etcd 3.4.13": {true, context.Background()}} {
+		checkLogin := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
+			_, isLogin := req.(*pb.AuthenticateRequest)
+			hasAuthToken := len(metadata.ValueFromIncomingContext(ctx, "token")) > 0
+			if c.strict && isLogin && hasAuthToken {
+				return nil, rpctypes.ErrGRPCInvalidAuthToken
+			}
+			return serve(ctx, req)
+		}
+
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				e := newEndpoints(t)
-				e.options = append(e.options, grpc.ChainUnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-					if _, ok := req.(*pb.AuthenticateRequest); ok && c.strict && len(metadata.ValueFromIncomingContext(ctx, "token")) > 0 {
-						return nil, rpctypes.ErrGRPCInvalidAuthToken
-					}
-					return handle(ctx, req)
-				}))
-				cluster := e.newCluster(1)
-				e.start("a", cluster)
-				conn := e.newConn()
+				servers := NewServers(t, grpc.ChainUnaryInterceptor(checkLogin))
+				cluster := newSecuredCluster(t, 1)
+				servers.Serve("a", cluster)
+				conn := logInTo(t, servers)
 				for _, when := range []string{"before a rejection", "after a rejection"} {
 					require.NoError(t, conn.txn(retry.Limit{Ctx: c.ctx, Deadline: time.Now().Add(time.Minute)}, emptyTxn).Err, when)
 					time.Sleep(authTokenGrace)

@@ -44,7 +44,8 @@ func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
 			require.NoError(t, err)
 			go server.Serve(listener)
 			defer server.Stop()
-			cli, err := clientv3.New(clientv3.Config{Endpoints: []string{listener.Addr().String()}, Logger: clientv3.NewCtxClient(t.Context()).GetLogger()})
+
+			cli, err := clientv3.New(anonymousConfig(t, []string{listener.Addr().String()}))
 			require.NoError(t, err)
 			defer cli.Close()
 
@@ -65,14 +66,13 @@ func TestProbe_ReadsAKeyOfTheClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, network := newSecuredNetwork(t, 3)
 		probed := make(chan string, 100)
-		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if read, ok := req.(*pb.RangeRequest); ok {
+		recordProbes := Intercept(func(rpc RPC) error {
+			if read, ok := rpc.Request.(*pb.RangeRequest); ok {
 				probed <- string(read.Key)
-			} else if _, ok := req.(*pb.TxnRequest); ok {
-				time.Sleep(time.Second)
 			}
-			return invoke(ctx, method, req, reply, cc, opts...)
+			return rpc.Send()
 		})
+		conn := logInOver(t, network, recordProbes, delayRequests[*pb.TxnRequest](time.Second))
 		own := &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("locks/a")}}}
 		group := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: own}}}}
 		require.NoError(t, conn.txn(within(time.Minute), group).Err)
@@ -85,16 +85,16 @@ func TestProbe_ForgetsADeniedKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, network := newSecuredNetwork(t, 3)
 		var probed atomic.Value
-		conn := newUserConn(t, network, func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			if read, ok := req.(*pb.RangeRequest); ok {
-				if probed.Store(string(read.Key)); string(read.Key) == "denied" {
+		checkProbes := Intercept(func(rpc RPC) error {
+			if read, ok := rpc.Request.(*pb.RangeRequest); ok {
+				probed.Store(string(read.Key))
+				if string(read.Key) == "denied" {
 					return rpctypes.ErrGRPCPermissionDenied
 				}
-			} else if _, ok := req.(*pb.TxnRequest); ok {
-				time.Sleep(time.Second)
 			}
-			return invoke(ctx, method, req, reply, cc, opts...)
+			return rpc.Send()
 		})
+		conn := logInOver(t, network, checkProbes, delayRequests[*pb.TxnRequest](time.Second))
 		for _, key := range []string{"denied", "allowed"} {
 			require.NoError(t, conn.txn(within(time.Minute), &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(key)}}}).Err)
 		}

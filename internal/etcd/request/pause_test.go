@@ -39,7 +39,7 @@ func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				conn, start := newConn(t), time.Now()
+				conn, start := connectToNothing(t), time.Now()
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				var resumed atomic.Bool
@@ -65,7 +65,7 @@ func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 
 func TestExtension_AfterAProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn := newConn(t)
+		conn := connectToNothing(t)
 		time.Sleep(time.Hour)
 		extension := func(deadline time.Time) time.Duration { return conn.Extension(retry.Limit{Deadline: deadline}) }
 		for range 2 {
@@ -88,7 +88,7 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 // deadline extends the call.
 func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn, start := newConn(t), time.Now()
+		conn, start := connectToNothing(t), time.Now()
 		var freezing sync.WaitGroup
 		defer freezing.Wait()
 		freezing.Go(func() {

@@ -10,12 +10,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/test/bufconn"
 
-	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
@@ -24,9 +21,9 @@ import (
 // A NAT has dropped the client's connections, but new ones get through.
 func TestRoute_DeadConnections(t *testing.T) {
 	for _, endpoints := range []string{"0 1 2", "balancer"} {
-		withRig(t, endpoints, nil, func(t *testing.T, r *rig) {
+		withRig(t, endpoints, func(t *testing.T, r *rig) {
 			r.write(1, time.Second)
-			r.deadUpTo.Store(r.dials.Load())
+			r.dropConnections()
 			require.Less(t, r.write(10, 5*time.Second), overdue+stall+tolerance+10*ms, endpoints)
 			time.Sleep(time.Second)
 			require.Contains(t, r.logged(), "replaced an unresponsive connection")
@@ -36,10 +33,14 @@ func TestRoute_DeadConnections(t *testing.T) {
 
 // A NAT has dropped the connection to the nearest member, and the others keep responding.
 func TestRoute_OneDeadConnection(t *testing.T) {
-	withRig(t, "0 1 2", func(r *rig) { r.setDelay(70 * ms); r.delay[1].Store(0) }, func(t *testing.T, r *rig) {
+	prepare := func(r *rig) {
+		r.setAllDelays(70 * ms)
+		r.setDelay(1, 0)
+	}
+	withPreparedRig(t, "0 1 2", prepare, func(t *testing.T, r *rig) {
 		r.write(10, time.Second)
-		r.deadTo.Store(1)
-		r.deadUpTo.Store(r.dials.Load())
+		r.deadMember.Store(1)
+		r.dropConnections()
 		r.write(1, time.Second)
 		time.Sleep(recheck + stall)
 		require.Equal(t, ms, r.write(10, time.Second))
@@ -52,7 +53,7 @@ func TestRoute_BehindALoadBalancer(t *testing.T) {
 		"frozen":      (*memetcd.Member).Pause,
 		"partitioned": func(m *memetcd.Member) { m.Isolate(true) },
 	} {
-		withRig(t, "balancer", nil, func(t *testing.T, r *rig) {
+		withRig(t, "balancer", func(t *testing.T, r *rig) {
 			fail(r.cluster.Members()[1])
 			require.Less(t, r.write(10, 5*time.Second), overdue+stall+tolerance+10*ms, what)
 			require.Equal(t, ms, r.write(10, 5*time.Second), what)
@@ -62,7 +63,7 @@ func TestRoute_BehindALoadBalancer(t *testing.T) {
 
 // The first new connection through the load balancer reaches the bad member again.
 func TestRoute_BalancerRepeatsTheBadMember(t *testing.T) {
-	withRig(t, "balancer", nil, func(t *testing.T, r *rig) {
+	withRig(t, "balancer", func(t *testing.T, r *rig) {
 		r.cluster.Members()[1].Pause()
 		r.dials.Add(2)
 		require.Less(t, r.write(1, 5*time.Second), overdue+stall+stall/2+tolerance+10*ms)
@@ -73,28 +74,30 @@ func TestRoute_BalancerRepeatsTheBadMember(t *testing.T) {
 // connections must continue after the first dial has timed out.
 func TestRoute_BalancerWithADeadBackend(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		e.serve("a", e.openCluster().Leader())
+		servers := NewServers(t)
+		servers.ServeMember("a", newOpenCluster(t).Leader())
+
+		const droppedDials = 4
 		var dials atomic.Int64
-		source, err := dial.FromConfig(t.Context(), dial.Complete(clientv3.Config{Endpoints: []string{"balancer"}, DialOptions: []grpc.DialOption{
-			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
-				if dials.Add(1) <= 4 {
-					syncutil.Sleep(ctx, 2*time.Second)
-					return nil, context.DeadlineExceeded
-				}
-				l, _ := e.servers.Load("a")
-				return l.(pipeListener).dial()
-			}),
-		}}, time.Second))
-		require.NoError(t, err)
-		require.NoError(t, connect(t, source, ttl).read(3500*ms))
+		balancer := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			number := dials.Add(1)
+			if number <= droppedDials {
+				syncutil.Sleep(ctx, 2*time.Second)
+				return nil, context.DeadlineExceeded
+			}
+			return servers.dial(ctx, "a")
+		})
+		config := anonymousConfig(t, []string{"balancer"}, balancer)
+		conn := connect(t, newSource(t, config, time.Second), ttl)
+
+		require.NoError(t, conn.read(3500*ms))
 	})
 }
 
 // Behind a load balancer, a member without an etcd leader rejects every stream, so nothing is ever
 // overdue.
 func TestRoute_RejectedBehindALoadBalancer(t *testing.T) {
-	withRig(t, "balancer", nil, func(t *testing.T, r *rig) {
+	withRig(t, "balancer", func(t *testing.T, r *rig) {
 		r.cluster.Members()[1].Isolate(true)
 		time.Sleep(memetcd.ElectionTime)
 		s, err := r.pick(t).OpenRenewals(t.Context(), t.Context())
@@ -134,16 +137,15 @@ func TestRedial_ExpiredCertificate(t *testing.T) {
 				client.Time = nextYear
 			}
 
-			listener := bufconn.Listen(1 << 16)
-			leader := newEndpoints(t).openCluster().Leader()
-			t.Cleanup(leader.Serve(listener, grpc.Creds(credentials.NewTLS(server))))
-			dialer := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })
-			config := clientv3.Config{Endpoints: []string{"a"}, TLS: client, DialOptions: []grpc.DialOption{dialer}}
-			source, err := dial.FromConfig(t.Context(), dial.Complete(config, time.Second))
-			require.NoError(t, err)
+			cluster := newOpenCluster(t)
+			servers := NewServers(t, grpc.Creds(credentials.NewTLS(server)))
+			servers.Serve("a", cluster)
+			config := anonymousConfig(t, []string{"a"}, servers.DialOption())
+			config.TLS = client
+			conn := connect(t, newSource(t, config, time.Second), ttl)
 
 			const seconds = 15
-			require.ErrorContains(t, connect(t, source, ttl).read(seconds*time.Second), "expired")
+			require.ErrorContains(t, conn.read(seconds*time.Second), "expired")
 			require.InDelta(t, 2.5, float64(handshakes.Load())/seconds, 0.6, "handshakes per second")
 		})
 	}

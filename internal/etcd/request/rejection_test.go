@@ -21,10 +21,10 @@ var (
 // request, and don't make the other members look slow.
 func TestRoute_ProxyWithoutARoute(t *testing.T) {
 	for _, latency := range []time.Duration{0, 400 * ms} {
-		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 			r.prefer(2)
 			r.rejection[2].Store(&errNotFound)
-			r.setDelay(latency)
+			r.setAllDelays(latency)
 
 			require.Less(t, r.write(100, 5*time.Second), latency+20*ms)
 			require.Less(t, int(r.rejected.Load()), 10)
@@ -35,7 +35,7 @@ func TestRoute_ProxyWithoutARoute(t *testing.T) {
 
 // A 404 doesn't end a request just because the other members have returned transient errors.
 func TestRoute_ProxyWithoutARouteInABusyCluster(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.rejection[2].Store(&errNotFound)
 		r.overloaded.Store(6)
 		r.write(1, 5*time.Second)
@@ -44,8 +44,8 @@ func TestRoute_ProxyWithoutARouteInABusyCluster(t *testing.T) {
 
 func TestRoute_NoEndpointIsEtcd(t *testing.T) {
 	for _, endpoints := range []string{"0", "0 1 2"} {
-		withRig(t, endpoints, nil, func(t *testing.T, r *rig) {
-			for i := range r.rejection {
+		withRig(t, endpoints, func(t *testing.T, r *rig) {
+			for i := range rigMembers {
 				r.rejection[i].Store(&errNotFound)
 			}
 
@@ -59,7 +59,8 @@ func TestRoute_NoEndpointIsEtcd(t *testing.T) {
 
 // withLearner runs a test with a client that has learned to avoid member 2, a learner.
 func withLearner(t *testing.T, test func(*testing.T, *rig)) {
-	withRig(t, "1 2", func(r *rig) { r.rejection[2].Store(&errLearner) }, func(t *testing.T, r *rig) {
+	prepare := func(r *rig) { r.rejection[2].Store(&errLearner) }
+	withPreparedRig(t, "1 2", prepare, func(t *testing.T, r *rig) {
 		r.write(3, time.Second)
 		time.Sleep(time.Minute)
 		test(t, r)

@@ -17,28 +17,34 @@ import (
 )
 
 func TestRoute_HealthyClusterPaysNothing(t *testing.T) {
-	for _, distance := range [][3]time.Duration{{}, {40 * ms, 40 * ms, 40 * ms}, {0, 0, 60 * ms}, {100 * ms, 300 * ms, 300 * ms}} {
-		withRig(t, "0 1 2", func(r *rig) {
+	for _, distance := range [][3]time.Duration{
+		{},
+		{40 * ms, 40 * ms, 40 * ms},
+		{0, 0, 60 * ms},
+		{100 * ms, 300 * ms, 300 * ms},
+	} {
+		prepare := func(r *rig) {
 			for i, d := range distance {
-				r.delay[i].Store(int64(d))
+				r.setDelay(i, d)
 			}
-		}, func(t *testing.T, r *rig) {
+		}
+		withPreparedRig(t, "0 1 2", prepare, func(t *testing.T, r *rig) {
 			r.write(100, 5*time.Second)
 			require.EqualValues(t, 100, r.writes.Load(), distance)
 			require.Zero(t, r.probes.Load(), distance)
-			require.EqualValues(t, 3, r.open.Load(), distance)
+			require.EqualValues(t, 3, r.connections(), distance)
 		})
 	}
 }
 
 func TestRoute_SlowClusterGetsNoDuplicates(t *testing.T) {
 	for _, latency := range []time.Duration{50 * ms, 400 * ms, 3 * time.Second} {
-		withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+		withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 			r.write(1, time.Second) // reveals the Raft term, as a real client's first grant does
 			synctest.Wait()
 			dials := r.dials.Load()
-			for i := range r.delay {
-				r.delay[i].Store(int64(latency + time.Duration(i)*latency/10))
+			for i := range rigMembers {
+				r.setDelay(i, latency+time.Duration(i)*latency/10)
 			}
 			r.write(99, 5*time.Second)
 			require.EqualValues(t, 100, r.writes.Load(), latency)
@@ -53,12 +59,10 @@ func TestRoute_SlowClusterGetsNoDuplicates(t *testing.T) {
 
 // Every request is overdue, so only the client's restraint keeps it from multiplying the load.
 func TestRoute_VerySlowClusterGetsFewProbes(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
-		for i := range r.delay {
-			r.delay[i].Store(int64(1500 * ms))
-		}
+	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
+		r.setAllDelays(1500 * ms)
 		r.write(10, 5*time.Second)
-		r.delay[2].Store(int64(2700 * ms)) // the slowest, but not by much for this cluster
+		r.setDelay(2, 2700*ms) // the slowest, but not by much for this cluster
 		probes, dials := r.probes.Load(), r.dials.Load()
 		const n = 60
 		r.write(n, 5*time.Second)
@@ -78,28 +82,26 @@ func TestRoute_ReplacedMember(t *testing.T) {
 			}
 			return serve(ctx, req)
 		}
-		e := newEndpoints(t)
-		e.options = []grpc.ServerOption{grpc.UnaryInterceptor(slowCommits)}
-		members := e.openCluster().Members()
-		e.serve("a", members[0])
-		conn := e.newConn()
+		servers := NewServers(t, grpc.UnaryInterceptor(slowCommits))
+		members := newOpenCluster(t).Members()
+		servers.ServeMember("a", members[0])
+		conn := logInTo(t, servers)
 		require.NoError(t, conn.start())
 		require.NoError(t, conn.read(5*time.Second))
 
-		e.end("a")
-		e.serve("a", members[1])
+		servers.Stop("a")
+		servers.ServeMember("a", members[1])
 		time.Sleep(time.Minute)
 		require.NoError(t, conn.read(5*time.Second))
 
-		_, resends := conn.Stats()
-		require.Zero(t, resends)
+		require.Zero(t, conn.resent())
 	})
 }
 
 // A leader that shuts down transfers its leadership within milliseconds, and drops proposals
 // meanwhile. Only the Raft term shows that.
 func TestResend_AfterALeadershipTransfer(t *testing.T) {
-	withRig(t, "1 2", nil, func(t *testing.T, r *rig) {
+	withRig(t, "1 2", func(t *testing.T, r *rig) {
 		r.write(1, time.Second)
 		r.cluster.Members()[0].Pause()
 		time.AfterFunc(5*ms, r.cluster.ElectLeader)
@@ -113,11 +115,11 @@ func TestResend_AfterALeadershipTransfer(t *testing.T) {
 func TestResend_AfterAnElection(t *testing.T) {
 	for member := range 3 {
 		for _, latency := range []time.Duration{0, 200 * ms} {
-			withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+			withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 				r.prefer(member)
-				r.setDelay(latency)
+				r.setAllDelays(latency)
 				r.write(min(10, int(latency)), time.Second)
-				r.setDelay(0)
+				r.setAllDelays(0)
 				const election = 1500 * ms
 				r.cluster.Members()[0].Pause()
 				time.AfterFunc(election, r.cluster.ElectLeader)
@@ -131,11 +133,11 @@ func TestResend_AfterAnElection(t *testing.T) {
 // A connection breaks after the client has picked it, and gRPC holds the request until the member
 // accepts a new one.
 func TestResend_MemberIsReconnecting(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.prefer(2)
 		r.connectTime.Store(int64(time.Hour))
 		disconnect := sync.OnceFunc(func() {
-			r.stop[2]()
+			r.stop(2)
 			time.Sleep(ms)
 		})
 
@@ -151,7 +153,7 @@ func TestResend_MemberIsReconnecting(t *testing.T) {
 
 // Without quorum, the client neither polls nor resends, and keeps its connections.
 func TestResend_NotWithoutQuorum(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.write(1, time.Second)
 		for _, m := range r.cluster.Members()[1:] {
 			m.Isolate(true)
@@ -167,7 +169,7 @@ func TestResend_NotWithoutQuorum(t *testing.T) {
 // The request itself waits inside etcd, and gets no error that would explain its timeout.
 func TestDo_NamesTheMissingLeader(t *testing.T) {
 	for _, endpoints := range []string{"0 1 2", "balancer"} {
-		withRig(t, endpoints, nil, func(t *testing.T, r *rig) {
+		withRig(t, endpoints, func(t *testing.T, r *rig) {
 			r.write(1, time.Second)
 			for _, m := range r.cluster.Members() {
 				m.Isolate(true)
@@ -179,11 +181,9 @@ func TestDo_NamesTheMissingLeader(t *testing.T) {
 
 // However many requests are overdue, the members get one probe each.
 func TestProbes_OnceForAllRequests(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
+	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.write(1, time.Second)
-		for i := range r.delay {
-			r.delay[i].Store(int64(60 * ms))
-		}
+		r.setAllDelays(60 * ms)
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() { assert.NoError(t, r.read(5*time.Second)) })
@@ -195,8 +195,8 @@ func TestProbes_OnceForAllRequests(t *testing.T) {
 
 // Closing waits for the last probe, and no longer.
 func TestDrain_ReturnsAfterTheLastProbe(t *testing.T) {
-	withRig(t, "0 1 2", nil, func(t *testing.T, r *rig) {
-		r.setDelay(60 * ms)
+	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
+		r.setAllDelays(60 * ms)
 		r.write(1, time.Second)
 		began := time.Now()
 		r.Drain(t.Context())

@@ -27,7 +27,7 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		backup := cluster.Snapshot()
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
 		var last time.Time // when the previous login happened
 		for range 10 {
@@ -55,7 +55,7 @@ func TestDeadAuthToken_SingleMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
 		backup := cluster.Snapshot()
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
 		cluster.Restore(backup)
 		conn.Failed(errStaleRead) // a restore breaks the connections
@@ -75,7 +75,7 @@ func TestDeadAuthToken_FrozenMember(t *testing.T) {
 			backup := cluster.Snapshot()
 			var conns []*testConn
 			for range 10 { // they prefer different members
-				conns = append(conns, newUserConn(t, network))
+				conns = append(conns, logInOver(t, network))
 				require.NoError(t, conns[len(conns)-1].read(time.Second))
 			}
 			cluster.Restore(backup)
@@ -98,7 +98,7 @@ func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 		backup := cluster.Snapshot()
 		var conns []*testConn
 		for range 20 {
-			conns = append(conns, newUserConn(t, network))
+			conns = append(conns, logInOver(t, network))
 			require.NoError(t, conns[len(conns)-1].read(time.Second))
 		}
 		cluster.Restore(backup)
@@ -117,7 +117,7 @@ func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 func TestDeadAuthToken_NoLoginWhileEtcdIsUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 1)
-		conn := newUserConn(t, network)
+		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
 		logins := network.Logins()
 		cluster.Leader().Pause()

@@ -2,10 +2,9 @@ package request
 
 import (
 	"context"
-	"log/slog"
 	"net"
+	"strconv"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -17,7 +16,6 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
@@ -32,93 +30,99 @@ const (
 	recheck   = 5 * time.Second
 )
 
-// A rig is a Conn with real gRPC connections to three members. The endpoints "0", "1" and "2" lead
-// to one member each, and "balancer" leads to each in turn.
+const rigMembers = 3
+
+// A rig injects faults between a Conn and the [Servers] of three members, and counts the requests
+// that arrive. The endpoints "0", "1" and "2" lead to one member each, and "balancer" leads to each
+// in turn, starting with member 1.
 type rig struct {
-	*Conn
+	*testConn
 	t       *testing.T
 	cluster *memetcd.Cluster
-	stop    [3]func()
-	delay   [3]atomic.Int64 // how long each member takes for a request, in nanoseconds
-	log     strings.Builder // read it with logged
-	etcd    *clientv3.Client
-	used    atomic.Int64 // the member that got the most recent write
+	servers *Servers
 
-	rejection [3]atomic.Pointer[error] // if set, the member's endpoint returns it at once
-	rejected  atomic.Int64             // how many requests got such an error
+	etcd        *clientv3.Client // the program's
+	unusedConns int              // how many connections it has that the Conn doesn't share
 
+	// Faults of the members.
+	delay      [rigMembers]atomic.Int64          // see [rig.setDelay]
+	rejection  [rigMembers]atomic.Pointer[error] // if set, the endpoint returns it immediately
+	overloaded atomic.Int64                      // how many more requests to reject as too many
+
+	// Faults of the network.
+	connectTime atomic.Int64 // how long a new connection takes, in nanoseconds
+	deadUpTo    atomic.Int64 // the connections up to this number deliver nothing
+	deadMember  atomic.Int64 // if positive, only this member's connections are dead
+
+	// What has happened so far.
+	dials                    atomic.Int64 // also the number of the newest connection
 	writes, probes, canceled atomic.Int64 // as the members see them
-	overloaded               atomic.Int64 // how many more requests the members reject as too many
-	dials                    atomic.Int64
-	open                     atomic.Int64 // the connections that the Conn uses
-	deadUpTo                 atomic.Int64 // the connections up to this number deliver nothing
-	deadTo                   atomic.Int64 // if positive, only this member's connections are dead
-	connectTime              atomic.Int64 // how long a new connection takes, in nanoseconds
+	rejected                 atomic.Int64 // the requests that got an error from rejection
+	used                     atomic.Int64 // the member that got the most recent write
 }
 
-func withRig(t *testing.T, endpoints string, prepare func(*rig), test func(*testing.T, *rig)) {
+// withRig runs a test in virtual time, with a Conn that has verified its first lease. The endpoints
+// are separated by spaces.
+func withRig(t *testing.T, endpoints string, test func(*testing.T, *rig)) {
+	withPreparedRig(t, endpoints, func(*rig) {}, test)
+}
+
+// withPreparedRig is like [withRig], but calls prepare before the client connects.
+func withPreparedRig(t *testing.T, endpoints string, prepare func(*rig), test func(*testing.T, *rig)) {
 	synctest.Test(t, func(t *testing.T) {
-		r := &rig{t: t, cluster: memetcd.New(memetcd.Config{Members: 3})}
-		defer r.cluster.Close()
-		var listeners [3]*bufconn.Listener
-		for i, m := range r.cluster.Members() {
-			listeners[i] = bufconn.Listen(1 << 16)
-			r.stop[i] = m.Serve(listeners[i], grpc.UnaryInterceptor(r.serve(i)))
-			defer r.stop[i]()
-		}
-		if prepare != nil {
-			prepare(r)
-		}
-		// Dial one at a time. bufconn creates timers that are already due, and Go 1.26's race
-		// detector can crash if two goroutines in a bubble do that simultaneously.
-		dialing := make(chan struct{}, 1)
-		etcd, err := clientv3.New(clientv3.Config{
-			Endpoints: strings.Fields(endpoints), Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
-			DialOptions: []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
-				number := r.dials.Add(1)
-				member := number % 3
-				if address != "balancer" {
-					member = int64(address[0] - '0')
-				}
-				syncutil.Sleep(ctx, time.Duration(r.connectTime.Load()))
-				dialing <- struct{}{}
-				raw, err := listeners[member].DialContext(ctx)
-				<-dialing
-				if err != nil {
-					return nil, err
-				}
-				r.open.Add(1)
-				return &rigConn{Conn: raw, rig: r, number: number, member: member}, nil
-			})},
-		})
-		require.NoError(t, err)
-		defer etcd.Close()
-		synctest.Wait()
-		if len(etcd.Endpoints()) > 1 { // otherwise, the Conn shares the etcd client's connection
-			r.open.Store(0)
-		}
-		r.etcd = etcd
-		r.Conn, err = NewConn(dial.FromClient(etcd), Config{
-			TTL: 15 * time.Second, Timeout: 5 * time.Second, Log: slog.New(slog.NewTextHandler(&r.log, nil)), OnDataLost: func(error) {},
-		})
-		require.NoError(t, err)
+		r := newRig(t)
+		prepare(r)
+
+		r.connect(strings.Fields(endpoints))
 		defer func() {
-			r.Close()
-			synctest.Wait()
-			assert.LessOrEqual(t, int(r.open.Load()), 1, "connections left after Close")
+			r.close()
+			// A connection that the Conn has shared with the etcd client stays open.
+			assert.LessOrEqual(t, r.connections(), 1, "connections left after Close")
 		}()
 		require.NoError(t, r.start())
 		synctest.Wait()
+
 		test(t, r)
 	})
 }
 
-func (r *rig) serve(member int) grpc.UnaryServerInterceptor {
-	return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
+// newRig returns a rig that has no client yet.
+func newRig(t *testing.T) *rig {
+	r := &rig{
+		t:       t,
+		cluster: NewCluster(t, memetcd.Config{Members: rigMembers}),
+		servers: NewServers(t),
+	}
+	for i, m := range r.cluster.Members() {
+		r.servers.ServeMember(strconv.Itoa(i), m, grpc.UnaryInterceptor(r.interceptor(i)))
+	}
+	return r
+}
+
+// connect creates the program's etcd client, and the Conn on top of it.
+func (r *rig) connect(endpoints []string) {
+	config := anonymousConfig(r.t, endpoints, grpc.WithContextDialer(r.dial))
+	r.etcd = NewEtcdClient(r.t, config)
+
+	etcdConns := r.servers.Connections()
+	if len(endpoints) > 1 { // otherwise, the Conn shares the etcd client's connection
+		r.unusedConns = len(etcdConns)
+	}
+
+	r.testConn = connect(r.t, dial.FromClient(r.etcd), 15*time.Second)
+}
+
+// connections returns how many open connections the Conn uses.
+func (r *rig) connections() int { return len(r.servers.Connections()) - r.unusedConns }
+
+// interceptor returns the interceptor that counts a member's requests and applies its faults.
+func (r *rig) interceptor(member int) grpc.UnaryServerInterceptor {
+	return func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 		if err := r.rejection[member].Load(); err != nil {
 			r.rejected.Add(1)
 			return nil, *err
 		}
+
 		switch req.(type) {
 		case *pb.TxnRequest:
 			r.writes.Add(1)
@@ -126,34 +130,69 @@ func (r *rig) serve(member int) grpc.UnaryServerInterceptor {
 		case *pb.RangeRequest:
 			r.probes.Add(1)
 		}
-		if syncutil.Sleep(ctx, ms+time.Duration(r.delay[member].Load())); ctx.Err() != nil {
+
+		syncutil.Sleep(ctx, ms+r.delayOf(member))
+		if ctx.Err() != nil {
 			r.canceled.Add(1)
 		}
-		if r.overloaded.Add(-1) >= 0 {
+
+		rejectionsLeft := r.overloaded.Add(-1)
+		if rejectionsLeft >= 0 {
 			return nil, rpctypes.ErrGRPCRequestTooManyRequests
 		}
-		return serve(ctx, req)
+		return handle(ctx, req)
 	}
 }
 
-type rigConn struct {
-	net.Conn
-	rig            *rig
-	number, member int64
-	closing        sync.Once
+// dial adds the load balancer and the faults of the network to [Servers.dial].
+func (r *rig) dial(ctx context.Context, endpoint string) (net.Conn, error) {
+	number := r.dials.Add(1)
+	member := int(number % rigMembers)
+	if endpoint != "balancer" {
+		member = int(endpoint[0] - '0')
+	}
+
+	syncutil.Sleep(ctx, time.Duration(r.connectTime.Load()))
+	conn, err := r.servers.dial(ctx, strconv.Itoa(member))
+	if err != nil {
+		return nil, err
+	}
+	return &droppableConn{Conn: conn, rig: r, number: number, member: member}, nil
 }
 
-func (c *rigConn) Write(p []byte) (int, error) {
-	if to := c.rig.deadTo.Load(); c.number <= c.rig.deadUpTo.Load() && (to == 0 || to == c.member) {
+// A droppableConn silently discards the client's data after [rig.dropConnections].
+type droppableConn struct {
+	net.Conn
+	rig    *rig
+	number int64
+	member int
+}
+
+func (c *droppableConn) Write(p []byte) (int, error) {
+	deadMember := int(c.rig.deadMember.Load())
+	affected := deadMember == 0 || deadMember == c.member
+	if affected && c.number <= c.rig.deadUpTo.Load() {
 		return len(p), nil
 	}
 	return c.Conn.Write(p)
 }
 
-func (c *rigConn) Close() error {
-	c.closing.Do(func() { c.rig.open.Add(-1) })
-	return c.Conn.Close()
+// dropConnections acts like a NAT that forgets the current connections. New ones get through.
+func (r *rig) dropConnections() { r.deadUpTo.Store(r.dials.Load()) }
+
+// stop stops a member's server.
+func (r *rig) stop(member int) { r.servers.Stop(strconv.Itoa(member)) }
+
+// setDelay sets how long a member takes for a request, beyond the millisecond that it always takes.
+func (r *rig) setDelay(member int, delay time.Duration) { r.delay[member].Store(int64(delay)) }
+
+func (r *rig) setAllDelays(delay time.Duration) {
+	for member := range rigMembers {
+		r.setDelay(member, delay)
+	}
 }
+
+func (r *rig) delayOf(member int) time.Duration { return time.Duration(r.delay[member].Load()) }
 
 // write sends n writes, one after the other, and returns how long the slowest took.
 func (r *rig) write(n int, limit time.Duration) (slowest time.Duration) {
@@ -166,34 +205,23 @@ func (r *rig) write(n int, limit time.Duration) (slowest time.Duration) {
 	return slowest
 }
 
-func (r *rig) resent() int {
-	_, resends := r.Stats()
-	return int(resends)
-}
-
 // prefer makes the client's next requests go to a member, by having the others respond more slowly
-// until it does.
+// until it does. It resets the count of writes.
 func (r *rig) prefer(member int) {
-	for i := range r.delay {
-		if i != member {
-			defer r.delay[i].Store(r.delay[i].Swap(int64(10 * ms)))
+	for other := range rigMembers {
+		if other != member {
+			original := r.delayOf(other)
+			r.setDelay(other, 10*ms)
+			defer r.setDelay(other, original)
 		}
 	}
+
+	// One write proves nothing, because the client keeps measuring the other members.
 	for inARow := 0; inARow < 10; inARow++ {
-		if r.write(1, time.Second); r.used.Load() != int64(member) {
+		r.write(1, time.Second)
+		if r.used.Load() != int64(member) {
 			inARow = 0
 		}
 	}
 	r.writes.Store(0)
-}
-
-func (r *rig) setDelay(d time.Duration) {
-	for i := range r.delay {
-		r.delay[i].Store(int64(d))
-	}
-}
-
-func (r *rig) logged() string {
-	synctest.Wait()
-	return r.log.String()
 }

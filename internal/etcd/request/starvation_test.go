@@ -17,8 +17,6 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-func init() { lease.IgnoreSuspension() }
-
 // getLease returns a lease with a TTL of one minute.
 func getLease(t *testing.T, conn *request.Conn) *lease.Lease {
 	p := lease.NewPool(lease.Config{

@@ -41,7 +41,7 @@ func TestOpen(t *testing.T) {
 		fail, err error
 	}{{t.Context(), nil, nil}, {t.Context(), errRejected, errRejected}, {canceled, nil, context.Canceled}} {
 		etcd := &fakeWatch{err: c.fail}
-		s, err := open(c.ctx, t.Context(), newConn(t).pick(t), etcd.Watch)
+		s, err := open(c.ctx, t.Context(), connectToNothing(t).pick(t), etcd.Watch)
 		require.ErrorIs(t, err, c.err)
 		if err == nil {
 			require.NoError(t, etcd.opened.Err())
@@ -72,17 +72,20 @@ func (c jammedConn) Write(p []byte) (int, error) {
 // pick another member. gRPC must not hold on to it while it reconnects.
 func TestOpen_NoTransparentRetry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e, jammed, broken := newEndpoints(t), new(atomic.Bool), make(chan struct{})
-		e.start("a", e.openCluster())
-		conn := logIn(t, ttl, []string{"a"}, grpc.WithContextDialer(func(ctx context.Context, name string) (net.Conn, error) {
+		servers := NewServers(t)
+		servers.Serve("a", newOpenCluster(t))
+
+		var jammed atomic.Bool
+		broken := make(chan struct{})
+		dialer := grpc.WithContextDialer(func(ctx context.Context, endpoint string) (net.Conn, error) {
 			if jammed.Load() {
 				<-ctx.Done()
 				return nil, ctx.Err()
 			}
-			server, _ := e.servers.Load(name)
-			c, err := server.(pipeListener).dial()
-			return jammedConn{c, jammed, broken}, err
-		}))
+			raw, err := servers.dial(ctx, endpoint)
+			return jammedConn{Conn: raw, jammed: &jammed, broken: broken}, err
+		})
+		conn := logIn(t, ttl, []string{"a"}, dialer)
 		require.NoError(t, conn.read(time.Second))
 		synctest.Wait()
 		jammed.Store(true)
@@ -103,11 +106,10 @@ func TestOpen_NoTransparentRetry(t *testing.T) {
 // limit of 4 MiB.
 func TestOpenWatches_LargeResponses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := newEndpoints(t)
-		cluster := memetcd.New(memetcd.Config{Members: 2})
-		defer cluster.Close()
-		e.start("a", cluster)
-		conn := e.newConn()
+		servers := NewServers(t)
+		cluster := NewCluster(t, memetcd.Config{Members: 2})
+		servers.Serve("a", cluster)
+		conn := logInTo(t, servers)
 		for range 5 {
 			put := &pb.PutRequest{Key: []byte("key"), Value: make([]byte, 1<<20)}
 			_, err := cluster.Leader().Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}})
