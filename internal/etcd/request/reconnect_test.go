@@ -23,8 +23,11 @@ func TestRoute_DeadConnections(t *testing.T) {
 	for _, endpoints := range []string{"0 1 2", "balancer"} {
 		withRig(t, endpoints, func(t *testing.T, r *rig) {
 			r.write(1, time.Second)
+
 			r.dropConnections()
-			require.Less(t, r.write(10, 5*time.Second), overdue+stall+tolerance+10*ms, endpoints)
+			slowest := r.write(10, 5*time.Second)
+			require.Less(t, slowest, overdue+stall+tolerance+10*ms, endpoints)
+
 			time.Sleep(time.Second)
 			require.Contains(t, r.logged(), "replaced an unresponsive connection")
 		})
@@ -39,11 +42,14 @@ func TestRoute_OneDeadConnection(t *testing.T) {
 	}
 	withPreparedRig(t, "0 1 2", prepare, func(t *testing.T, r *rig) {
 		r.write(10, time.Second)
+
 		r.deadMember.Store(1)
 		r.dropConnections()
 		r.write(1, time.Second)
+
 		time.Sleep(recheck + stall)
-		require.Equal(t, ms, r.write(10, time.Second))
+		slowest := r.write(10, time.Second)
+		require.Equal(t, ms, slowest)
 	})
 }
 
@@ -55,8 +61,11 @@ func TestRoute_BehindALoadBalancer(t *testing.T) {
 	} {
 		withRig(t, "balancer", func(t *testing.T, r *rig) {
 			fail(r.cluster.Members()[1])
-			require.Less(t, r.write(10, 5*time.Second), overdue+stall+tolerance+10*ms, what)
-			require.Equal(t, ms, r.write(10, 5*time.Second), what)
+			slowest := r.write(10, 5*time.Second)
+			require.Less(t, slowest, overdue+stall+tolerance+10*ms, what)
+
+			slowest = r.write(10, 5*time.Second)
+			require.Equal(t, ms, slowest, what)
 		})
 	}
 }
@@ -65,8 +74,10 @@ func TestRoute_BehindALoadBalancer(t *testing.T) {
 func TestRoute_BalancerRepeatsTheBadMember(t *testing.T) {
 	withRig(t, "balancer", func(t *testing.T, r *rig) {
 		r.cluster.Members()[1].Pause()
-		r.dials.Add(2)
-		require.Less(t, r.write(1, 5*time.Second), overdue+stall+stall/2+tolerance+10*ms)
+		r.dials.Add(rigMembers - 1) // skips the other members' turns
+
+		slowest := r.write(1, 5*time.Second)
+		require.Less(t, slowest, overdue+stall+stall/2+tolerance+10*ms)
 	})
 }
 
@@ -100,13 +111,16 @@ func TestRoute_RejectedBehindALoadBalancer(t *testing.T) {
 	withRig(t, "balancer", func(t *testing.T, r *rig) {
 		r.cluster.Members()[1].Isolate(true)
 		time.Sleep(memetcd.ElectionTime)
+
 		s, err := r.pick(t).OpenRenewals(t.Context(), t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
 		_, err = s.Client.Recv()
 		r.PrepareRetry(err)
+
 		time.Sleep(stall + tolerance + 10*ms)
-		require.Equal(t, ms, r.write(1, time.Second))
+		slowest := r.write(1, time.Second)
+		require.Equal(t, ms, slowest)
 	})
 }
 
@@ -130,6 +144,7 @@ func TestRedial_ExpiredCertificate(t *testing.T) {
 				RootCAs:      ca.Pool(),
 				MaxVersion:   tls.VersionTLS12, // in 1.3, the rejection races gRPC's first write
 			}
+
 			nextYear := func() time.Time { return time.Now().AddDate(1, 0, 0) }
 			if expired == "client" {
 				server.Time = nextYear

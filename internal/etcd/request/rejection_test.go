@@ -26,7 +26,8 @@ func TestRoute_ProxyWithoutARoute(t *testing.T) {
 			r.rejection[2].Store(&errNotFound)
 			r.setAllDelays(latency)
 
-			require.Less(t, r.write(100, 5*time.Second), latency+20*ms)
+			slowest := r.write(100, 5*time.Second)
+			require.Less(t, slowest, latency+20*ms)
 			require.Less(t, int(r.rejected.Load()), 10)
 			require.Zero(t, r.resent())
 		})
@@ -90,7 +91,8 @@ func TestRoute_PromotedLearnerTakesOver(t *testing.T) {
 		withLearner(t, func(t *testing.T, r *rig) {
 			r.rejection[2].Store(nil)
 			failOther(r)
-			require.Less(t, r.write(3, 5*time.Second), overdue+tolerance+10*ms, what)
+			slowest := r.write(3, 5*time.Second)
+			require.Less(t, slowest, overdue+tolerance+10*ms, what)
 		})
 	}
 }

@@ -43,10 +43,12 @@ func TestRoute_SlowClusterGetsNoDuplicates(t *testing.T) {
 			r.write(1, time.Second) // reveals the Raft term, as a real client's first grant does
 			synctest.Wait()
 			dials := r.dials.Load()
+
 			for i := range rigMembers {
 				r.setDelay(i, latency+time.Duration(i)*latency/10)
 			}
 			r.write(99, 5*time.Second)
+
 			require.EqualValues(t, 100, r.writes.Load(), latency)
 			require.Empty(t, r.logged(), latency)
 			if latency < stall {
@@ -62,10 +64,12 @@ func TestRoute_VerySlowClusterGetsFewProbes(t *testing.T) {
 	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.setAllDelays(1500 * ms)
 		r.write(10, 5*time.Second)
+
 		r.setDelay(2, 2700*ms) // the slowest, but not by much for this cluster
 		probes, dials := r.probes.Load(), r.dials.Load()
 		const n = 60
 		r.write(n, 5*time.Second)
+
 		require.LessOrEqual(t, int(r.probes.Load()-probes), n, "probes")
 		require.Equal(t, dials, r.dials.Load(), "connections")
 		require.Zero(t, r.resent(), "resends")
@@ -82,6 +86,7 @@ func TestRoute_ReplacedMember(t *testing.T) {
 			}
 			return serve(ctx, req)
 		}
+
 		servers := NewServers(t, grpc.UnaryInterceptor(slowCommits))
 		members := newOpenCluster(t).Members()
 		servers.ServeMember("a", members[0])
@@ -103,9 +108,11 @@ func TestRoute_ReplacedMember(t *testing.T) {
 func TestResend_AfterALeadershipTransfer(t *testing.T) {
 	withRig(t, "1 2", func(t *testing.T, r *rig) {
 		r.write(1, time.Second)
+
 		r.cluster.Members()[0].Pause()
 		time.AfterFunc(5*ms, r.cluster.ElectLeader)
-		require.Less(t, r.write(1, 5*time.Second), overdue+10*ms)
+		slowest := r.write(1, 5*time.Second)
+		require.Less(t, slowest, overdue+10*ms)
 		require.Empty(t, r.logged())
 	})
 }
@@ -118,12 +125,17 @@ func TestResend_AfterAnElection(t *testing.T) {
 			withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 				r.prefer(member)
 				r.setAllDelays(latency)
-				r.write(min(10, int(latency)), time.Second)
+				if latency > 0 {
+					r.write(10, time.Second)
+				}
 				r.setAllDelays(0)
+
 				const election = 1500 * ms
 				r.cluster.Members()[0].Pause()
 				time.AfterFunc(election, r.cluster.ElectLeader)
-				require.Less(t, r.write(10, 5*time.Second), election+20*ms)
+
+				slowest := r.write(10, 5*time.Second)
+				require.Less(t, slowest, election+20*ms)
 				require.Equal(t, 1, r.resent())
 			})
 		}
@@ -158,6 +170,7 @@ func TestResend_NotWithoutQuorum(t *testing.T) {
 		for _, m := range r.cluster.Members()[1:] {
 			m.Isolate(true)
 		}
+
 		require.ErrorIs(t, r.read(time.Minute), failure.ErrNoAnswer)
 		require.Zero(t, r.resent())
 		require.Less(t, int(r.probes.Load()), 60)
@@ -174,7 +187,9 @@ func TestDo_NamesTheMissingLeader(t *testing.T) {
 			for _, m := range r.cluster.Members() {
 				m.Isolate(true)
 			}
-			require.EqualError(t, r.read(5*time.Second), "timed out waiting for etcd (last attempt: etcdserver: no leader)", endpoints)
+
+			err := r.read(5 * time.Second)
+			require.EqualError(t, err, "timed out waiting for etcd (last attempt: etcdserver: no leader)", endpoints)
 		})
 	}
 }
@@ -184,11 +199,13 @@ func TestProbes_OnceForAllRequests(t *testing.T) {
 	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.write(1, time.Second)
 		r.setAllDelays(60 * ms)
+
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() { assert.NoError(t, r.read(5*time.Second)) })
 		}
 		all.Wait()
+
 		require.EqualValues(t, 3, r.probes.Load())
 	})
 }
@@ -198,6 +215,7 @@ func TestDrain_ReturnsAfterTheLastProbe(t *testing.T) {
 	withRig(t, "0 1 2", func(t *testing.T, r *rig) {
 		r.setAllDelays(60 * ms)
 		r.write(1, time.Second)
+
 		began := time.Now()
 		r.Drain(t.Context())
 		require.Equal(t, overdue, time.Since(began))
