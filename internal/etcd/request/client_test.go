@@ -27,16 +27,18 @@ func TestClient_OneLoginPerAuthToken(t *testing.T) {
 		cluster.setLoginTime(80 * time.Millisecond)
 		c, etcd := create(context.Background(), cluster.config(all...))
 		survives := hold(t, c)
-		first := 1
+
+		initialLogins := 1
 		if etcd != nil { // locker starts with its auth token
-			first = 0
+			initialLogins = 0
 		}
 		for rejections := range 3 {
 			require.NoError(t, work(c))
 			survives()
-			require.EqualValues(t, first+rejections, cluster.logins.Load())
+			require.EqualValues(t, initialLogins+rejections, cluster.logins.Load())
 			cluster.ExpireTokens()
 		}
+
 		if etcd != nil {
 			_, err := etcd.Put(t.Context(), "own", "value")
 			require.NoError(t, err, "the program's etcd client still logs in by itself")
@@ -53,15 +55,20 @@ func TestClient_OneContextForBoth(t *testing.T) {
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
 				config := cluster.config(all...)
-				if config.Context = ctx; password {
+				config.Context = ctx
+				if password {
 					cluster.enableAuth()
 				} else {
 					config.Username, config.Password = "", ""
 				}
+
 				c, _ := create(ctx, config)
-				hold(t, c)()
+				survives := hold(t, c)
+				survives()
+
 				cancel()
 				time.Sleep(timeout + time.Second) // too short for the lease to expire
+
 				keys, leases := cluster.Size()
 				require.Zero(t, keys)
 				require.Zero(t, leases)
@@ -75,7 +82,10 @@ func TestClient_OneContextForBoth(t *testing.T) {
 // instead of asking for one.
 func TestClient_AuthenticationIsEnabledLater(t *testing.T) {
 	for name, c := range map[string]struct{ certificate, request bool }{
-		"request": {false, true}, "keepalive": {false, false}, "request, certificate": {true, true}, "keepalive, certificate": {true, false},
+		"request":                {request: true},
+		"keepalive":              {},
+		"request, certificate":   {request: true, certificate: true},
+		"keepalive, certificate": {certificate: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
@@ -84,7 +94,9 @@ func TestClient_AuthenticationIsEnabledLater(t *testing.T) {
 				survives := hold(t, client)
 				survives()
 				require.EqualValues(t, 1, cluster.logins.Load())
-				if cluster.enableAuth(); c.request {
+
+				cluster.enableAuth()
+				if c.request {
 					require.NoError(t, work(client))
 				}
 				survives()
@@ -100,6 +112,7 @@ func TestClient_FollowsSetEndpoints(t *testing.T) {
 		cluster.enableAuth()
 		c, etcd := cluster.fromClient(context.Background(), cluster.config("b"))
 		survives := hold(t, c)
+
 		etcd.SetEndpoints("c")
 		cluster.servers.Stop("b")
 		require.NoError(t, work(c))
@@ -167,8 +180,10 @@ func TestClient_EtcdClientIsClosed(t *testing.T) {
 				cluster := newLoginCluster(t, all...)
 				cluster.enableAuth()
 				c, etcd := cluster.fromClient(context.Background(), cluster.config(all...))
-				hold(t, c)()
+				survives := hold(t, c)
+				survives()
 				require.Len(t, cluster.servers.Connections(), 2*len(all))
+
 				var calls sync.WaitGroup
 				if duringLogin {
 					cluster.setLoginTime(time.Hour)
@@ -177,9 +192,11 @@ func TestClient_EtcdClientIsClosed(t *testing.T) {
 					time.Sleep(time.Second)
 					require.EqualValues(t, 1, cluster.logins.Load())
 				}
+
 				closed := time.Now()
 				etcd.Close()
 				calls.Wait()
+
 				require.ErrorIs(t, work(c), failure.ErrConnClosed)
 				require.Empty(t, cluster.servers.Connections())
 				require.Less(t, time.Since(closed), time.Second)
@@ -197,6 +214,7 @@ func TestNewFromConfig_SlowFirstLogin(t *testing.T) {
 			cluster.enableAuth()
 			config := cluster.config(all...)
 			config.DialTimeout = dialTimeout
+
 			cluster.setLoginTime(limit - 100*time.Millisecond)
 			cluster.fromConfig(context.Background(), config)
 			require.LessOrEqual(t, cluster.logins.Load(), int64(2), "the login and its backstop")
@@ -217,16 +235,20 @@ func TestNewFromConfig_WithBlockWaitsForEtcd(t *testing.T) {
 		for _, late := range []time.Duration{2 * timeout, dialTimeout - time.Second, dialTimeout + time.Second} {
 			t.Run(fmt.Sprintf("password %q, etcd %v late", password, late), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					cluster, began := newLoginCluster(t), time.Now()
+					cluster := newLoginCluster(t)
+					began := time.Now()
 					var starting sync.WaitGroup
 					defer starting.Wait()
 					starting.Go(func() {
 						time.Sleep(late)
 						cluster.servers.Serve("a", cluster.Cluster)
 					})
+
 					config := blocking(cluster.config(all...))
-					config.Password, config.DialTimeout = password, dialTimeout
+					config.Password = password
+					config.DialTimeout = dialTimeout
 					c, err := locker.NewFromConfig(context.Background(), config, ttl, locker.WithTimeout(timeout))
+
 					if late < dialTimeout {
 						require.NoError(t, err)
 						defer c.Close()
@@ -245,6 +267,7 @@ func TestNewFromConfig_AutoSyncInterval(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := newLoginCluster(t, all...)
 		cluster.enableAuth()
+
 		var members atomic.Pointer[[]*pb.Member]
 		members.Store(new([]*pb.Member))
 		config := intercepted(cluster.config("a"), func(rpc request.RPC) error {
@@ -255,7 +278,9 @@ func TestNewFromConfig_AutoSyncInterval(t *testing.T) {
 			return rpc.Send()
 		})
 		config.AutoSyncInterval = 5 * time.Second
-		survives := hold(t, cluster.fromConfig(context.Background(), config))
+		client := cluster.fromConfig(context.Background(), config)
+		survives := hold(t, client)
+
 		a, b, c := []string{"a"}, []string{"b"}, []string{"c"}
 		for _, step := range []struct {
 			members []*pb.Member
@@ -279,16 +304,21 @@ func TestNewFromConfig_RejectOldCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := newLoginCluster(t, all...)
 		config := cluster.config(all...)
-		config.RejectOldCluster, config.DialTimeout = true, timeout
+		config.RejectOldCluster = true
+		config.DialTimeout = timeout
 		cluster.enableAuth()
+
 		etcd, err := clientv3.New(config)
 		require.NoError(t, err)
 		etcd.Close()
-		logins := cluster.logins.Swap(0)
-		require.NoError(t, work(cluster.fromConfig(t.Context(), config)))
-		require.Equal(t, logins, cluster.logins.Load())
+		clientv3Logins := cluster.logins.Swap(0)
 
-		config.Username, config.Endpoints = "", []string{"unreachable"}
+		c := cluster.fromConfig(t.Context(), config)
+		require.NoError(t, work(c))
+		require.Equal(t, clientv3Logins, cluster.logins.Load())
+
+		config.Username = ""
+		config.Endpoints = []string{"unreachable"}
 		_, err = locker.NewFromConfig(t.Context(), config, ttl)
 		require.ErrorIs(t, err, locker.ErrNoAnswer)
 	})

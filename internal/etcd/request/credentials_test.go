@@ -30,12 +30,14 @@ func TestClient_InterceptorWrapsErrors(t *testing.T) {
 		}
 		return nil
 	}
+
 	eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
 		cluster.enableAuth()
 		config := cluster.config(all...)
 		password := "outdated"
 		err := locker.UsePassword(&config, "root", func(context.Context) (string, error) { return password, nil })
 		require.NoError(t, err)
+
 		password = request.RootPassword
 		c, _ := create(context.Background(), intercepted(config, wrap))
 
@@ -86,6 +88,7 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 		status.Error(codes.Canceled, "by a proxy"),
 		status.Error(codes.DeadlineExceeded, "in a proxy"),
 	}
+
 	for _, credential := range []string{"none", "password", "JWT"} {
 		t.Run(credential, func(t *testing.T) {
 			eachWay(t, func(t *testing.T, cluster *loginCluster, create way) {
@@ -97,6 +100,7 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 					}
 					return rpc.Send()
 				})
+
 				if credential == "password" {
 					cluster.enableAuth()
 				} else {
@@ -105,6 +109,7 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 				if credential == "JWT" {
 					setJWT(t, &config, "jwt")
 				}
+
 				etcd, err := clientv3.New(config)
 				require.NoError(t, err)
 				defer etcd.Close()
@@ -132,10 +137,12 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 		cluster := newLoginCluster(t, all...)
 		cluster.enableAuth()
 		issue := func() string {
-			resp, err := cluster.Leader().Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: request.RootPassword})
+			login := &pb.AuthenticateRequest{Name: "root", Password: request.RootPassword}
+			resp, err := cluster.Leader().Authenticate(t.Context(), login)
 			require.NoError(t, err)
 			return resp.Token
 		}
+
 		config := blocking(cluster.config(all...))
 		config.Username, config.Password = "", ""
 		setJWT(t, &config, issue())
@@ -147,6 +154,7 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 		cluster.ExpireTokens()
 		setJWT(t, etcd, issue())
 		work(c) // orders that assignment before the client's next stream
+
 		survives()
 		require.NoError(t, work(c))
 	})

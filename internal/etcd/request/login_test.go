@@ -26,7 +26,7 @@ import (
 // the default TTL survives, and the other members check the password only once.
 func TestLogin_UnresponsiveMember(t *testing.T) {
 	const ttl = 5 * time.Second
-	for hung := range 12 { // a login goes to a random member
+	for run := range 12 { // a login goes to a random member
 		synctest.Test(t, func(t *testing.T) {
 			cluster, network := newSecuredNetwork(t, 3)
 			var logins atomic.Int64
@@ -34,10 +34,13 @@ func TestLogin_UnresponsiveMember(t *testing.T) {
 			conn := logIn(t, ttl, network.Endpoints(), options...)
 			require.NoError(t, conn.start())
 			time.Sleep(authTokenGrace)
+
 			cluster.ExpireTokens()
 			logins.Store(0)
-			network.Pause(1 + hung%2)
-			defer network.Resume(1+hung%2, 0)
+			follower := 1 + run%2
+			network.Pause(follower)
+			defer network.Resume(follower, 0)
+
 			require.NoError(t, conn.read(ttl/4))
 			time.Sleep(time.Second)
 			require.EqualValues(t, 1, logins.Load())
@@ -48,7 +51,7 @@ func TestLogin_UnresponsiveMember(t *testing.T) {
 // rejectAuthToken acts as if etcd had rejected the Conn's auth token.
 func (c *Conn) rejectAuthToken(t *testing.T) {
 	time.Sleep(authTokenGrace)
-	c.session.Check(c.session.Known(), nil, rpctypes.ErrGRPCInvalidAuthToken)
+	c.session.Check(c.session.Known(), nil /* route */, rpctypes.ErrGRPCInvalidAuthToken)
 	require.True(t, c.NeedsLogin())
 }
 
@@ -61,9 +64,11 @@ func TestLogin_SlowWrites(t *testing.T) {
 		conn := logInOver(t, network, delayRequests[*pb.LeaseGrantRequest](2500*ms))
 		require.NoError(t, conn.start())
 		time.Sleep(time.Minute)
+
 		before := network.Logins()
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute))
+
 		time.Sleep(2 * time.Minute)
 		require.Equal(t, 1, network.Logins()-before)
 	})
@@ -77,6 +82,7 @@ func TestLogin_FirstRequestIsRejected(t *testing.T) {
 		conn := logInOver(t, network)
 		cluster.ExpireTokens()
 		require.NoError(t, conn.start())
+
 		network.Pause(2)
 		defer network.Resume(2, 0)
 		for range 3 {
@@ -94,10 +100,13 @@ func TestLogin_RejectedDuringGracePeriod(t *testing.T) {
 		conn := logInOver(t, network, countAttempts[*pb.TxnRequest](&requests))
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute)) // logs in
+
 		cluster.ExpireTokens()
 		requests.Store(0)
-		before, began := network.Logins(), time.Now()
+		before := network.Logins()
+		began := time.Now()
 		require.NoError(t, conn.read(time.Minute))
+
 		require.Equal(t, 1, network.Logins()-before)
 		require.Less(t, time.Since(began), authTokenGrace+200*ms)
 		require.Less(t, requests.Load(), int64(150), "with jitter there are 40 to 90, and without the backoff over 300")
@@ -111,20 +120,24 @@ func TestLogin_EndsTheBackoff(t *testing.T) {
 		_, network := newSecuredNetwork(t, 3)
 		conn := logInOver(t, network)
 		first := conn.session.Known()
+
 		retried := make([]time.Time, 10)
 		var all sync.WaitGroup
 		for i := range retried {
 			all.Go(func() {
-				assert.NoError(t, Do(within(time.Minute), conn.Conn, func(context.Context, Member) (struct{}, error) {
-					if retried[i] = time.Now(); conn.session.Known() == first {
-						return struct{}{}, conn.session.Check(first, nil, rpctypes.ErrGRPCAuthOldRevision)
+				r := Do(within(time.Minute), conn.Conn, func(context.Context, Member) (struct{}, error) {
+					retried[i] = time.Now()
+					if conn.session.Known() == first {
+						return struct{}{}, conn.session.Check(first, nil /* route */, rpctypes.ErrGRPCAuthOldRevision)
 					}
 					return struct{}{}, nil
-				}).Err)
+				})
+				assert.NoError(t, r.Err)
 			})
 			time.Sleep(25 * ms)
 		}
 		all.Wait()
+
 		for _, at := range retried {
 			require.Equal(t, retried[0], at)
 		}
@@ -140,9 +153,13 @@ func TestLogin_UnresponsiveEtcd(t *testing.T) {
 		cluster.Leader().Pause()
 		defer cluster.Leader().Resume(0)
 		conn.rejectAuthToken(t)
+
 		for range 100 {
 			start := time.Now()
-			r := Do(within(7*time.Second), conn.Conn, func(context.Context, Member) (int, error) { t.Error("sent without an auth token"); return 0, nil })
+			r := Do(within(7*time.Second), conn.Conn, func(context.Context, Member) (int, error) {
+				t.Error("sent without an auth token")
+				return 0, nil
+			})
 			require.ErrorIs(t, r.Err, failure.ErrNoAnswer)
 			require.Equal(t, 7*time.Second, time.Since(start))
 		}
@@ -155,10 +172,12 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
+
 		for range 3 {
 			time.Sleep(authTokenGrace)
 			before := network.Logins()
 			cluster.ExpireTokens()
+
 			var all sync.WaitGroup
 			for range 20 {
 				all.Go(func() {
@@ -168,6 +187,7 @@ func TestLogin_OnceForAllRequests(t *testing.T) {
 				})
 			}
 			all.Wait()
+
 			require.Equal(t, 1, network.Logins()-before)
 		}
 	})
@@ -181,6 +201,7 @@ func TestLogin_SlowAfterARejection(t *testing.T) {
 		network.TokenTime = 5 * time.Second
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Minute))
+
 		before := network.Logins()
 		cluster.ExpireTokens()
 		require.NoError(t, conn.read(time.Minute))
@@ -195,6 +216,7 @@ func TestLogin_OnceAfterAnOutage(t *testing.T) {
 		servers := NewServers(t)
 		cluster := newSecuredCluster(t, 1)
 		servers.Serve("a", cluster)
+
 		var logins atomic.Int64
 		countLogins := Intercept(func(rpc RPC) error {
 			err := rpc.Send()
@@ -204,6 +226,7 @@ func TestLogin_OnceAfterAnOutage(t *testing.T) {
 			return err
 		})
 		conn := logInTo(t, servers, countLogins)
+
 		servers.Stop("a")
 		synctest.Wait()
 		conn.rejectAuthToken(t)
@@ -211,13 +234,14 @@ func TestLogin_OnceAfterAnOutage(t *testing.T) {
 
 		var opening sync.WaitGroup
 		opening.Go(func() {
-			m, err := conn.Member(t.Context(), nil)
+			m, err := conn.Member(t.Context(), nil /* tried */)
 			if assert.NoError(t, err) {
 				_, err = m.OpenRenewals(t.Context(), t.Context())
 				assert.NoError(t, err)
 			}
 		})
 		time.Sleep(time.Minute)
+
 		servers.Serve("a", cluster)
 		opening.Wait()
 		require.EqualValues(t, 1, logins.Load())
@@ -233,11 +257,13 @@ func TestLogin_OnceForTheListOfUsers(t *testing.T) {
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Minute))
 		time.Sleep(authTokenGrace)
+
 		before := network.Logins()
 		cluster.ExpireTokens()
 		r := Do(within(time.Minute), conn.Conn, func(ctx context.Context, m Member) (*pb.AuthUserListResponse, error) {
 			return Call(ctx, m, m.Route.Auth.UserList, &pb.AuthUserListRequest{})
 		})
+
 		require.NoError(t, r.Err)
 		require.Equal(t, []string{"root"}, r.Value.Users)
 		require.Equal(t, 1, network.Logins()-before)
@@ -252,12 +278,14 @@ func TestLogin_DoesNotCountAsLatency(t *testing.T) {
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Minute))
 		time.Sleep(authTokenGrace)
+
 		cluster.ExpireTokens()
 		var all sync.WaitGroup
 		for range 20 {
 			all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
 		}
 		all.Wait()
+
 		require.Equal(t, 25*ms, conn.Delay(), "the minimum")
 	})
 }
@@ -267,14 +295,16 @@ func TestLogin_NotForAProbe(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		conn := logInOver(t, network)
-		on := conn.pick(t).Route
+		route := conn.pick(t).Route
 		time.Sleep(authTokenGrace)
+
 		cluster.ExpireTokens()
-		_, err := conn.probe(t.Context(), on)
+		_, err := conn.probe(t.Context(), route)
 		require.ErrorIs(t, failure.Error(err), rpctypes.ErrInvalidAuthToken)
 		require.False(t, conn.NeedsLogin())
+
 		conn.rejectAuthToken(t)
-		_, err = conn.probe(t.Context(), on)
+		_, err = conn.probe(t.Context(), route)
 		require.ErrorIs(t, failure.Error(err), rpctypes.ErrUserEmpty)
 		require.Equal(t, 1, network.Logins())
 	})
@@ -289,10 +319,13 @@ func TestLogin_RejectedStream(t *testing.T) {
 		s, err := conn.pick(t).OpenRenewals(t.Context(), t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
+
 		for _, current := range []bool{true, false} {
 			time.Sleep(authTokenGrace)
-			require.True(t, failure.Classify(s.Check(rpctypes.ErrGRPCInvalidAuthToken)).Transient)
+			rejection := s.Check(rpctypes.ErrGRPCInvalidAuthToken)
+			require.True(t, failure.Classify(rejection).Transient)
 			require.Equal(t, current, conn.NeedsLogin())
+
 			require.NoError(t, conn.read(time.Second))
 			require.Equal(t, 2, network.Logins())
 		}
@@ -315,10 +348,13 @@ func TestLogin_CertificateOfAnotherUser(t *testing.T) {
 		})
 		conn := logInOver(t, network, certificate)
 		time.Sleep(authTokenGrace)
+
 		cluster.ExpireTokens()
 		ctx, giveUp := context.WithCancel(t.Context())
 		time.AfterFunc(network.TokenTime/2, giveUp)
-		require.ErrorIs(t, conn.txn(retry.Limit{Ctx: ctx, Deadline: time.Now().Add(time.Minute)}, emptyTxn).Err, context.Canceled)
+		r := conn.txn(retry.Limit{Ctx: ctx, Deadline: time.Now().Add(time.Minute)}, emptyTxn)
+		require.ErrorIs(t, r.Err, context.Canceled)
+
 		require.NoError(t, conn.read(time.Minute))
 		require.Equal(t, 2, network.Logins())
 	})
@@ -331,7 +367,11 @@ func TestLogin_IgnoresOtherAuthTokens(t *testing.T) {
 	for what, c := range map[string]struct {
 		strict bool // as etcd 3.4.13
 		ctx    context.Context
-	}{"the caller's": {false, other}, "the caller's, etcd 3.4.13": {true, other}, "an expired one, etcd 3.4.13": {true, context.Background()}} {
+	}{
+		"the caller's":                {ctx: other},
+		"the caller's, etcd 3.4.13":   {ctx: other, strict: true},
+		"an expired one, etcd 3.4.13": {ctx: context.Background(), strict: true},
+	} {
 		checkLogin := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
 			_, isLogin := req.(*pb.AuthenticateRequest)
 			hasAuthToken := len(metadata.ValueFromIncomingContext(ctx, "token")) > 0
@@ -347,8 +387,11 @@ func TestLogin_IgnoresOtherAuthTokens(t *testing.T) {
 				cluster := newSecuredCluster(t, 1)
 				servers.Serve("a", cluster)
 				conn := logInTo(t, servers)
+
 				for _, when := range []string{"before a rejection", "after a rejection"} {
-					require.NoError(t, conn.txn(retry.Limit{Ctx: c.ctx, Deadline: time.Now().Add(time.Minute)}, emptyTxn).Err, when)
+					limit := retry.Limit{Ctx: c.ctx, Deadline: time.Now().Add(time.Minute)}
+					require.NoError(t, conn.txn(limit, emptyTxn).Err, when)
+
 					time.Sleep(authTokenGrace)
 					cluster.ExpireTokens()
 				}

@@ -21,6 +21,16 @@ func awaitLogins(network *simnet.Network, number int) time.Time {
 	return time.Now()
 }
 
+// logInMany returns n Conns, each of which has used its auth token.
+func logInMany(t *testing.T, network *simnet.Network, n int) []*testConn {
+	conns := make([]*testConn, n)
+	for i := range conns {
+		conns[i] = logInOver(t, network)
+		require.NoError(t, conns[i].read(time.Second))
+	}
+	return conns
+}
+
 // A restored cluster ignores requests that carry an earlier auth token. The client logs in once.
 // After another restore, the next login comes at least a TTL after the previous one.
 func TestDeadAuthToken_AfterARestore(t *testing.T) {
@@ -29,12 +39,14 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 		backup := cluster.Snapshot()
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
+
 		var last time.Time // when the previous login happened
 		for range 10 {
 			logins := network.Logins()
 			cluster.Restore(backup)
 			conn.Failed(errStaleRead) // a restore breaks the connections
 			require.ErrorIs(t, conn.read(time.Second), failure.ErrNoAnswer)
+
 			reading := make(chan bool)
 			go func() {
 				defer close(reading)
@@ -44,6 +56,7 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 			login := awaitLogins(network, logins+1)
 			require.Greater(t, login.Sub(last), ttl)
 			last = login
+
 			<-reading
 			require.Equal(t, 1, network.Logins()-logins)
 		}
@@ -57,9 +70,11 @@ func TestDeadAuthToken_SingleMember(t *testing.T) {
 		backup := cluster.Snapshot()
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
+
 		cluster.Restore(backup)
 		conn.Failed(errStaleRead) // a restore breaks the connections
 		restored := time.Now()
+
 		for conn.read(5*time.Second) != nil {
 		}
 		require.Less(t, time.Since(restored), 23*time.Second)
@@ -73,15 +88,13 @@ func TestDeadAuthToken_FrozenMember(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			cluster, network := newSecuredNetwork(t, 3)
 			backup := cluster.Snapshot()
-			var conns []*testConn
-			for range 10 { // they prefer different members
-				conns = append(conns, logInOver(t, network))
-				require.NoError(t, conns[len(conns)-1].read(time.Second))
-			}
+			conns := logInMany(t, network, 10) // they prefer different members
+
 			cluster.Restore(backup)
 			cluster.Members()[frozen].Pause()
 			defer cluster.Members()[frozen].Resume(0)
 			cluster.ElectLeader()
+
 			var all sync.WaitGroup
 			for _, conn := range conns {
 				all.Go(func() { assert.NoError(t, conn.read(30*time.Second), "member %d is frozen", frozen) })
@@ -96,11 +109,8 @@ func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cluster, network := newSecuredNetwork(t, 3)
 		backup := cluster.Snapshot()
-		var conns []*testConn
-		for range 20 {
-			conns = append(conns, logInOver(t, network))
-			require.NoError(t, conns[len(conns)-1].read(time.Second))
-		}
+		conns := logInMany(t, network, 20)
+
 		cluster.Restore(backup)
 		logins := network.Logins()
 		var all sync.WaitGroup
@@ -108,8 +118,10 @@ func TestDeadAuthToken_LoginsAreStaggered(t *testing.T) {
 		for _, conn := range conns {
 			all.Go(func() { assert.NoError(t, conn.read(time.Minute)) })
 		}
+
 		first := awaitLogins(network, logins+1)
-		require.Greater(t, awaitLogins(network, logins+len(conns)).Sub(first), ttl/3)
+		last := awaitLogins(network, logins+len(conns))
+		require.Greater(t, last.Sub(first), ttl/3)
 	})
 }
 
@@ -120,8 +132,10 @@ func TestDeadAuthToken_NoLoginWhileEtcdIsUnresponsive(t *testing.T) {
 		conn := logInOver(t, network)
 		require.NoError(t, conn.read(time.Second))
 		logins := network.Logins()
+
 		cluster.Leader().Pause()
 		require.ErrorIs(t, conn.read(time.Minute), failure.ErrNoAnswer)
+
 		cluster.Leader().Resume(0)
 		require.NoError(t, conn.read(time.Minute))
 		require.Equal(t, logins, network.Logins())
