@@ -22,12 +22,18 @@ func TestObserve_SecondClusterFailsAllRequests(t *testing.T) {
 	conn := connectToNothing(t)
 	require.NoError(t, conn.Observe(&pb.ResponseHeader{ClusterId: 0xa, RaftTerm: 5}))
 	require.NoError(t, conn.Usable())
+
 	err := conn.Observe(&pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 7})
 	require.ErrorIs(t, err, failure.ErrTwoClusters)
 	require.ErrorContains(t, err, "a and b")
+
 	require.ErrorIs(t, conn.Observe(&pb.ResponseHeader{ClusterId: 0xc, RaftTerm: 7}), failure.ErrTwoClusters)
 	require.Equal(t, []error{err}, conn.lost())
-	r := Do(within(time.Second), conn.Conn, func(context.Context, Member) (int, error) { t.Error("sent"); return 0, nil })
+
+	r := Do(within(time.Second), conn.Conn, func(context.Context, Member) (int, error) {
+		t.Error("sent")
+		return 0, nil
+	})
 	require.ErrorIs(t, r.Err, failure.ErrTwoClusters)
 	require.False(t, r.Pending)
 }
@@ -39,6 +45,7 @@ func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
 		servers := NewServers(t)
 		servers.Serve("a", newSecuredCluster(t, 0xa))
 		servers.Serve("b", newSecuredCluster(t, 0xb))
+
 		var logins atomic.Int64
 		countLogins := Intercept(func(rpc RPC) error {
 			if login, _ := rpc.Request.(*pb.AuthenticateRequest); login.GetName() != "" && rpc.Ctx.Err() == nil {
@@ -48,6 +55,8 @@ func TestSettle_TwoClustersCostFewLogins(t *testing.T) {
 		})
 		conn := logInTo(t, servers, countLogins)
 		require.ErrorIs(t, conn.start(), failure.ErrTwoClusters)
+
+		// Only the logins of the second minute count.
 		for range 2 {
 			logins.Store(0)
 			for range 60 {
@@ -76,6 +85,8 @@ func TestSettle(t *testing.T) {
 		servers.Serve("a", clusters["a"])
 		conn := logInTo(t, servers)
 		require.NoError(t, conn.read(time.Second)) // makes "a" the original cluster
+
+		// settle lets the given time pass while only the named endpoints are served.
 		settle := func(seconds int, names ...string) {
 			for name, cluster := range clusters {
 				running := slices.Contains(servers.running(), name)
@@ -87,14 +98,18 @@ func TestSettle(t *testing.T) {
 					servers.Serve(name, cluster)
 				}
 			}
+
 			for range seconds {
 				time.Sleep(time.Second)
 				conn.Settle()
 				synctest.Wait()
 			}
 		}
+
 		settle(1, "a", "b")
 		require.ErrorIs(t, conn.Usable(), failure.ErrTwoClusters)
+
+		// Time without any response doesn't count, and a response from "a" restarts the countdown.
 		settle(100, "a", "b")
 		settle(8, "b") // the seconds in which "b" stops and starts count too
 		settle(100)
@@ -103,10 +118,12 @@ func TestSettle(t *testing.T) {
 		settle(10, "b")
 		require.ErrorIs(t, conn.Usable(), failure.ErrTwoClusters)
 		require.Len(t, conn.lost(), 1)
+
 		settle(2, "b")
 		require.NoError(t, conn.Usable())
 		require.Len(t, conn.lost(), 2)
 		require.ErrorIs(t, conn.lost()[1], failure.ErrRolledBack)
+
 		require.NoError(t, conn.Observe(&pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 2}))
 		require.ErrorIs(t, conn.Observe(&pb.ResponseHeader{ClusterId: 0xa, RaftTerm: 5}), failure.ErrTwoClusters)
 	})
@@ -123,9 +140,11 @@ func TestSettle_FarFromEtcd(t *testing.T) {
 		})
 		conn := logIn(t, ttl, []string{"a", "b"}, slowDialer)
 		require.NoError(t, conn.read(time.Minute))
+
 		servers.Stop("a")
 		servers.Serve("a", newSecuredCluster(t, 0xb))
 		require.ErrorIs(t, conn.read(time.Minute), failure.ErrTwoClusters)
+
 		for range 20 {
 			time.Sleep(time.Second)
 			conn.Settle()

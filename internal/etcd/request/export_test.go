@@ -13,10 +13,12 @@ func NewStarvedConn(t *testing.T, starvation time.Duration, options ...grpc.Dial
 	servers := NewServers(t)
 	servers.Serve("a", newOpenCluster(t))
 	conn := logIn(t, ttl, []string{"a"}, append(options, servers.DialOption())...)
+
 	d := &conn.pauses
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.timer.Stop()
-	d.checked, d.cpuWait = time.Now().Add(time.Hour), starvation
+	d.checked = time.Now().Add(time.Hour)
+	d.cpuWait = starvation
 	return conn.Conn
 }

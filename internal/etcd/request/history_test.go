@@ -20,18 +20,24 @@ type manualEtcd struct {
 	requests chan chan int64
 }
 
-func (a manualEtcd) header() *pb.ResponseHeader {
+func (e manualEtcd) header() *pb.ResponseHeader {
 	revision := make(chan int64)
-	a.requests <- revision
+	e.requests <- revision
 	return &pb.ResponseHeader{Revision: <-revision}
 }
 
-func (a manualEtcd) Txn(context.Context, *pb.TxnRequest, ...grpc.CallOption) (*pb.TxnResponse, error) {
-	return &pb.TxnResponse{Header: a.header()}, nil
+// respond waits for the next request, and responds with the given revision.
+func (e manualEtcd) respond(revision int64) {
+	response := <-e.requests
+	response <- revision
 }
 
-func (a manualEtcd) LeaseGrant(context.Context, *pb.LeaseGrantRequest, ...grpc.CallOption) (*pb.LeaseGrantResponse, error) {
-	return &pb.LeaseGrantResponse{Header: a.header()}, nil
+func (e manualEtcd) Txn(context.Context, *pb.TxnRequest, ...grpc.CallOption) (*pb.TxnResponse, error) {
+	return &pb.TxnResponse{Header: e.header()}, nil
+}
+
+func (e manualEtcd) LeaseGrant(context.Context, *pb.LeaseGrantRequest, ...grpc.CallOption) (*pb.LeaseGrantResponse, error) {
+	return &pb.LeaseGrantResponse{Header: e.header()}, nil
 }
 
 // A manualConn is a Conn to a [manualEtcd].
@@ -45,27 +51,25 @@ type manualConn struct {
 func newManualConn(t *testing.T) *manualConn {
 	etcd := manualEtcd{requests: make(chan chan int64)}
 	conn := connectToFakes(t, etcd, etcd)
-	return &manualConn{conn, t, etcd, conn.pick(t)}
+	return &manualConn{testConn: conn, t: t, etcd: etcd, member: conn.pick(t)}
 }
 
-// send starts a request. The returned function responds to it, and to any follow-up requests, with
-// the given revision, and blocks until the request has returned.
-func (c *manualConn) send(request func()) (respond func(revision int64)) {
+// exchange sends a request, and responds to it and to any follow-up requests with the given
+// revision. It blocks until the request has returned.
+func (c *manualConn) exchange(request func(), revision int64) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		request()
 	}()
-	held := <-c.etcd.requests
-	return func(revision int64) {
-		held <- revision
-		for {
-			select {
-			case more := <-c.etcd.requests:
-				more <- revision
-			case <-done:
-				return
-			}
+
+	c.etcd.respond(revision)
+	for {
+		select {
+		case followUp := <-c.etcd.requests:
+			followUp <- revision
+		case <-done:
+			return
 		}
 	}
 }
@@ -77,18 +81,25 @@ func (c *manualConn) grant() {
 	c.ObserveQuorum(sent, resp.Header)
 }
 
-func read(serializable bool) *pb.TxnRequest {
-	r := &pb.RangeRequest{Key: []byte("key"), Serializable: serializable}
+type consistency int
+
+const (
+	linearizable consistency = iota
+	serializable
+)
+
+func readTxn(level consistency) *pb.TxnRequest {
+	r := &pb.RangeRequest{Key: []byte("key"), Serializable: level == serializable}
 	return &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: r}}}}
 }
 
 func TestConn_ReportsALowerRevisionOfAQuorum(t *testing.T) {
 	for name, c := range map[string]struct {
 		request func(c *manualConn)
-		proof   bool
+		proof   bool // a lower revision in its response proves a rollback
 	}{
-		"read":               {func(c *manualConn) { c.member.Txn(t.Context(), read(false)) }, true},
-		"serializable read":  {func(c *manualConn) { c.member.Txn(t.Context(), read(true)) }, false},
+		"read":               {func(c *manualConn) { c.member.Txn(t.Context(), readTxn(linearizable)) }, true},
+		"serializable read":  {func(c *manualConn) { c.member.Txn(t.Context(), readTxn(serializable)) }, false},
 		"empty transaction":  {func(c *manualConn) { c.member.Txn(t.Context(), &pb.TxnRequest{}) }, false},
 		"nested transaction": {func(c *manualConn) { c.member.Txn(t.Context(), emptyTxn) }, true},
 		"grant":              {(*manualConn).grant, true},
@@ -96,20 +107,24 @@ func TestConn_ReportsALowerRevisionOfAQuorum(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			conn := newManualConn(t)
 			request := func() { c.request(conn) }
-			conn.send(conn.grant)(100)
-			conn.send(request)(100)
+			conn.exchange(conn.grant, 100)
+			conn.exchange(request, 100)
 			require.Empty(t, conn.lost())
-			conn.send(request)(99)
+
+			conn.exchange(request, 99)
 			if !c.proof {
 				require.Empty(t, conn.lost())
 				return
 			}
 			require.Len(t, conn.lost(), 1)
 			require.ErrorIs(t, conn.lost()[0], failure.ErrRolledBack)
-			conn.send(conn.grant)(99)
-			conn.send(conn.grant)(100)
+
+			// Each rollback is reported once.
+			conn.exchange(conn.grant, 99)
+			conn.exchange(conn.grant, 100)
 			require.Len(t, conn.lost(), 1)
-			conn.send(conn.grant)(99)
+
+			conn.exchange(conn.grant, 99)
 			require.Len(t, conn.lost(), 2, "a second rollback")
 		})
 	}
@@ -117,25 +132,27 @@ func TestConn_ReportsALowerRevisionOfAQuorum(t *testing.T) {
 
 func TestConn_RejectsAStaleRead(t *testing.T) {
 	conn := newManualConn(t)
-	conn.send(conn.grant)(100)
+	conn.exchange(conn.grant, 100)
 	var err error
-	read := func() { _, err = conn.member.Txn(t.Context(), read(false)) }
+	read := func() { _, err = conn.member.Txn(t.Context(), readTxn(linearizable)) }
+
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
 		read()
 	}()
-	for _, revision := range []int64{99, 100} { // the second request goes through Raft
-		(<-conn.etcd.requests) <- revision
-	}
+	conn.etcd.respond(99)
+	conn.etcd.respond(100) // the second request goes through Raft
 	<-done
 	require.ErrorIs(t, err, errStaleRead)
 	require.True(t, failure.Classify(err).Transient)
 	require.Empty(t, conn.lost())
-	conn.send(read)(101)
+
+	conn.exchange(read, 101)
 	require.NoError(t, err)
 	require.Empty(t, conn.lost())
-	conn.send(conn.grant)(100)
+
+	conn.exchange(conn.grant, 100)
 	require.Len(t, conn.lost(), 1, "the read showed that etcd had committed revision 101")
 }
 
@@ -144,9 +161,10 @@ func TestConn_ChecksAStaleResponse(t *testing.T) {
 	for revision, rollbacks := range map[int64]int{99: 1, 100: 0} {
 		synctest.Test(t, func(t *testing.T) {
 			conn := newManualConn(t)
-			conn.send(conn.grant)(100)
+			conn.exchange(conn.grant, 100)
+
 			conn.Now().CheckHistory(&pb.ResponseHeader{Revision: 99})
-			(<-conn.etcd.requests) <- revision
+			conn.etcd.respond(revision)
 			synctest.Wait()
 			require.Len(t, conn.lost(), rollbacks)
 		})

@@ -28,7 +28,8 @@ type cancelingProxy struct {
 }
 
 func (p *cancelingProxy) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, error) {
-	if p.txns.Add(1) == 1 && p.code != codes.OK {
+	attempt := p.txns.Add(1)
+	if attempt == 1 && p.code != codes.OK {
 		return nil, status.Error(p.code, "upstream")
 	}
 	return &pb.TxnResponse{Header: &pb.ResponseHeader{Revision: 1}}, nil
@@ -36,7 +37,12 @@ func (p *cancelingProxy) Txn(context.Context, *pb.TxnRequest) (*pb.TxnResponse, 
 
 // clientv3 silently resends some transactions, which must show up in Result.Pending.
 func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
-	for code, pending := range map[codes.Code]bool{codes.Canceled: true, codes.DeadlineExceeded: true, codes.Unavailable: true, codes.OK: false} {
+	for code, pending := range map[codes.Code]bool{
+		codes.Canceled:         true,
+		codes.DeadlineExceeded: true,
+		codes.Unavailable:      true,
+		codes.OK:               false,
+	} {
 		t.Run(code.String(), func(t *testing.T) {
 			server := grpc.NewServer()
 			pb.RegisterKVServer(server, &cancelingProxy{code: code})
@@ -54,6 +60,7 @@ func TestDo_ReportsATransactionThatClientv3HasResent(t *testing.T) {
 				c.RecordLatency(time.Minute, time.Minute)
 			}
 			c.Responded()
+
 			r := c.txn(within(10*time.Second), &pb.TxnRequest{})
 			require.NoError(t, r.Err)
 			require.Equal(t, pending, r.Pending)
@@ -73,6 +80,7 @@ func TestProbe_ReadsAKeyOfTheClient(t *testing.T) {
 			return rpc.Send()
 		})
 		conn := logInOver(t, network, recordProbes, delayRequests[*pb.TxnRequest](time.Second))
+
 		own := &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("locks/a")}}}
 		group := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestTxn{RequestTxn: own}}}}
 		require.NoError(t, conn.txn(within(time.Minute), group).Err)
@@ -95,9 +103,12 @@ func TestProbe_ForgetsADeniedKey(t *testing.T) {
 			return rpc.Send()
 		})
 		conn := logInOver(t, network, checkProbes, delayRequests[*pb.TxnRequest](time.Second))
+
 		for _, key := range []string{"denied", "allowed"} {
-			require.NoError(t, conn.txn(within(time.Minute), &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(key)}}}).Err)
+			txn := &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(key)}}}
+			require.NoError(t, conn.txn(within(time.Minute), txn).Err)
 		}
+
 		conn.probe(t.Context(), conn.pick(t).Route)
 		require.Equal(t, "allowed", probed.Load())
 	})

@@ -39,22 +39,28 @@ func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				conn, start := connectToNothing(t), time.Now()
+				conn := connectToNothing(t)
+				start := time.Now()
 				ctx, cancel := context.WithCancel(t.Context())
 				defer cancel()
+
 				var resumed atomic.Bool
 				time.AfterFunc(time.Second-1, func() {
 					conn.pauses.freeze(c.pause)
-					if resumed.Store(true); c.cancel {
+					resumed.Store(true)
+					if c.cancel {
 						cancel()
 					}
 				})
-				r := Do(retry.Limit{Ctx: ctx, Deadline: start.Add(time.Second)}, conn.Conn, func(ctx context.Context, m Member) (int, error) {
+
+				limit := retry.Limit{Ctx: ctx, Deadline: start.Add(time.Second)}
+				r := Do(limit, conn.Conn, func(ctx context.Context, m Member) (int, error) {
 					if resumed.Load() && c.responds {
 						return 1, nil
 					}
 					return never[int](ctx, m)
 				})
+
 				require.ErrorIs(t, r.Err, c.err)
 				require.InDelta(t, c.took, time.Since(start), 1)
 				require.True(t, r.Pending, "etcd may apply the first attempt")
@@ -68,16 +74,20 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 		conn := connectToNothing(t)
 		time.Sleep(time.Hour)
 		extension := func(deadline time.Time) time.Duration { return conn.Extension(retry.Limit{Deadline: deadline}) }
+
 		for range 2 {
 			require.LessOrEqual(t, extension(time.Now()), time.Duration(0))
 			require.Zero(t, conn.RecentPause())
+
 			conn.pauses.freeze(time.Minute)
 			require.Equal(t, pauseRecovery, extension(time.Now()))
 			require.Equal(t, time.Minute, conn.RecentPause())
 			require.Equal(t, pauseRecovery, extension(time.Now().Add(-time.Second)), "the deadline passed during the pause")
 			require.Zero(t, extension(time.Now().Add(-time.Hour)), "the pause began after the deadline")
+
 			time.Sleep(pauseRecovery)
 		}
+
 		conn.close()
 		time.Sleep(time.Hour)
 		require.LessOrEqual(t, extension(time.Now()), time.Duration(0), "a closed connection should stop detecting pauses")
@@ -88,7 +98,9 @@ func TestExtension_AfterAProcessPause(t *testing.T) {
 // deadline extends the call.
 func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		conn, start := connectToNothing(t), time.Now()
+		conn := connectToNothing(t)
+		start := time.Now()
+
 		var freezing sync.WaitGroup
 		defer freezing.Wait()
 		freezing.Go(func() {
@@ -98,6 +110,7 @@ func TestDo_TimesOutDespiteRepeatedPauses(t *testing.T) {
 				conn.RecentPause()
 			}
 		})
+
 		r := Do(within(3*time.Second), conn.Conn, never[int])
 		require.ErrorIs(t, r.Err, failure.ErrNoAnswer)
 		require.Equal(t, 5*time.Second+pauseRecovery, time.Since(start))

@@ -19,12 +19,19 @@ import (
 
 // getLease returns a lease with a TTL of one minute.
 func getLease(t *testing.T, conn *request.Conn) *lease.Lease {
-	p := lease.NewPool(lease.Config{
-		Conn: conn, TTL: time.Minute, Timeout: time.Second, Log: slog.New(slog.DiscardHandler),
-		Open: t.Context(), Live: t.Context(), Attend: func(*lease.Lease) {}, OnLost: func(*lease.Lease) {},
+	pool := lease.NewPool(lease.Config{
+		Conn:    conn,
+		TTL:     time.Minute,
+		Timeout: time.Second,
+		Log:     slog.New(slog.DiscardHandler),
+		Open:    t.Context(),
+		Live:    t.Context(),
+		Attend:  func(*lease.Lease) {},
+		OnLost:  func(*lease.Lease) {},
 	})
-	t.Cleanup(p.Wait)
-	l, err := p.Get(retry.Limit{Ctx: t.Context(), Deadline: time.Now().Add(time.Second)})
+	t.Cleanup(pool.Wait)
+
+	l, err := pool.Get(retry.Limit{Ctx: t.Context(), Deadline: time.Now().Add(time.Second)})
 	require.NoError(t, err)
 	return l
 }
@@ -37,8 +44,10 @@ func TestStarvation_LeasesAreRenewedEarly(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			l := getLease(t, request.NewStarvedConn(t, starvation))
 			full := l.Remaining()
+
 			time.Sleep(due - s)
 			require.Equal(t, full-due+s, l.Remaining(), "renewed too early with a starvation of %v", starvation)
+
 			time.Sleep(2 * s)
 			require.Equal(t, full-s, l.Remaining(), "not renewed in time with a starvation of %v", starvation)
 		})
@@ -52,19 +61,27 @@ func TestStarvation_KeepalivesStayFrequent(t *testing.T) {
 	for starvation, interval := range map[time.Duration]time.Duration{0: 15 * s, 7 * s: time.Minute / 16} {
 		synctest.Test(t, func(t *testing.T) {
 			var sent atomic.Int64
-			readLate := grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn,
-				method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-				stream, err := open(ctx, desc, cc, method, opts...)
-				return lateStream{stream, ctx, 20 * s, &sent}, err
-			})
-			l := getLease(t, request.NewStarvedConn(t, starvation, readLate))
+			conn := request.NewStarvedConn(t, starvation, readLate(20*s, &sent))
+			l := getLease(t, conn)
 			time.Sleep(time.Minute)
+
 			sent.Store(0)
 			time.Sleep(100 * interval)
 			require.True(t, l.Alive())
 			require.EqualValues(t, 100, sent.Load(), "keepalives with a starvation of %v", starvation)
 		})
 	}
+}
+
+// readLate returns the option that makes each stream a [lateStream].
+func readLate(delay time.Duration, sent *atomic.Int64) grpc.DialOption {
+	return grpc.WithChainStreamInterceptor(func(
+		ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn,
+		method string, open grpc.Streamer, opts ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		stream, err := open(ctx, desc, cc, method, opts...)
+		return lateStream{ClientStream: stream, ctx: ctx, delay: delay, sent: sent}, err
+	})
 }
 
 // A lateStream counts its requests, and reads each response after a delay.

@@ -36,17 +36,25 @@ func TestOpen(t *testing.T) {
 	errRejected := errors.New("rejected")
 	canceled, cancel := context.WithCancel(t.Context())
 	cancel()
+
 	for _, c := range []struct {
 		ctx       context.Context
 		fail, err error
-	}{{t.Context(), nil, nil}, {t.Context(), errRejected, errRejected}, {canceled, nil, context.Canceled}} {
+	}{
+		{ctx: t.Context()},
+		{ctx: t.Context(), fail: errRejected, err: errRejected},
+		{ctx: canceled, err: context.Canceled},
+	} {
 		etcd := &fakeWatch{err: c.fail}
-		s, err := open(c.ctx, t.Context(), connectToNothing(t).pick(t), etcd.Watch)
+		m := connectToNothing(t).pick(t)
+
+		s, err := open(c.ctx, t.Context(), m, etcd.Watch)
 		require.ErrorIs(t, err, c.err)
 		if err == nil {
 			require.NoError(t, etcd.opened.Err())
 			s.Cancel()
 		}
+
 		md, _ := metadata.FromOutgoingContext(etcd.opened)
 		require.NotEmpty(t, md.Get(rpctypes.MetadataRequireLeaderKey), "etcd must close the stream if the member has no leader")
 		require.Error(t, etcd.opened.Err(), "open leaked a stream")
@@ -88,13 +96,16 @@ func TestOpen_NoTransparentRetry(t *testing.T) {
 		conn := logIn(t, ttl, []string{"a"}, dialer)
 		require.NoError(t, conn.read(time.Second))
 		synctest.Wait()
+
 		jammed.Store(true)
 		require.Error(t, conn.read(ms)) // occupies gRPC's writer
 		s, err := conn.pick(t).OpenWatches(t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
+
 		close(broken)
 		synctest.Wait()
+
 		began := time.Now()
 		_, err = s.Client.Recv()
 		require.Error(t, err)
@@ -110,18 +121,23 @@ func TestOpenWatches_LargeResponses(t *testing.T) {
 		cluster := NewCluster(t, memetcd.Config{Members: 2})
 		servers.Serve("a", cluster)
 		conn := logInTo(t, servers)
+
 		for range 5 {
 			put := &pb.PutRequest{Key: []byte("key"), Value: make([]byte, 1<<20)}
-			_, err := cluster.Leader().Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}})
+			op := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
+			_, err := cluster.Leader().Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{op}})
 			require.NoError(t, err)
 		}
+
 		s, err := conn.pick(t).OpenWatches(t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
 		create := &pb.WatchCreateRequest{Key: []byte("key"), StartRevision: 1}
-		require.NoError(t, s.Client.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
-		_, err = s.Client.Recv()
+		err = s.Client.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
 		require.NoError(t, err)
+		_, err = s.Client.Recv() // confirms the watch
+		require.NoError(t, err)
+
 		resp, err := s.Client.Recv()
 		require.NoError(t, err)
 		require.Len(t, resp.Events, 5)
