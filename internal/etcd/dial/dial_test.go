@@ -16,10 +16,12 @@ import (
 // newConn wraps a connection as the dialer does.
 func newConn(raw net.Conn) *conn { return &conn{Conn: raw, address: raw.RemoteAddr().String()} }
 
-func write(t *testing.T, c *conn) {
-	t.Helper()
-	_, err := c.Write([]byte("x"))
+// listen returns a listener on a free local port, which is closed when the test ends.
+func listen(t *testing.T) net.Listener {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
+	t.Cleanup(func() { l.Close() })
+	return l
 }
 
 func TestDialer_OpensUnixSockets(t *testing.T) {
@@ -28,6 +30,7 @@ func TestDialer_OpensUnixSockets(t *testing.T) {
 	l, err := net.Listen("unix", path)
 	require.NoError(t, err)
 	defer l.Close()
+
 	for _, address := range []string{"unix:" + path, "unix://" + path} {
 		c, err := d.dial(t.Context(), address)
 		require.NoError(t, err, address)
@@ -36,18 +39,19 @@ func TestDialer_OpensUnixSockets(t *testing.T) {
 }
 
 func TestDialer_TriesAllAddressesOfAHost(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer l.Close()
+	l := listen(t)
 	_, port, err := net.SplitHostPort(l.Addr().String())
 	require.NoError(t, err)
 	d := newDialer()
 	d.lookup = func(context.Context, string) ([]string, error) { return []string{"127.0.0.2", "127.0.0.1"}, nil }
+
 	first, err := d.resolve(t.Context(), "etcd", port)
 	require.NoError(t, err)
 	second, err := d.resolve(t.Context(), "etcd", port)
 	require.NoError(t, err)
 	require.NotEqual(t, first[0], second[0])
+
+	// Only one address accepts connections, and the dials start with each in turn.
 	for range 2 {
 		c, err := d.dial(t.Context(), "etcd:"+port)
 		require.NoError(t, err)
@@ -57,14 +61,21 @@ func TestDialer_TriesAllAddressesOfAHost(t *testing.T) {
 }
 
 func TestDialer_ConnectsThroughAProxy(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer l.Close()
+	// What the proxy does with the request for a tunnel.
+	const (
+		connects    = "HTTP/1.1 200 Connection established\r\n\r\nfrom etcd"
+		rejects     = "HTTP/1.1 502 Bad Gateway\r\n\r\n"
+		disconnects = ""
+		hangs       = "nothing"
+	)
+
+	l := listen(t)
 	d := newDialer()
 	d.proxy = func(r *http.Request) (*url.URL, error) {
 		return &url.URL{Scheme: "http", User: url.UserPassword("user", "secret"), Host: l.Addr().String()}, nil
 	}
-	for _, response := range []string{"HTTP/1.1 200 Connection established\r\n\r\nfrom etcd", "HTTP/1.1 502 Bad Gateway\r\n\r\n", "", "nothing"} {
+
+	for _, response := range []string{connects, rejects, disconnects, hangs} {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		requests := make(chan *http.Request, 1)
@@ -75,25 +86,28 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 			}
 			r, _ := http.ReadRequest(bufio.NewReader(server))
 			requests <- r
-			if response == "nothing" {
+
+			if response == hangs {
 				cancel()
 				io.Copy(io.Discard, server)
 			}
 			io.WriteString(server, response)
 			server.Close()
 		}()
+
 		c, err := d.dial(ctx, "etcd.invalid:2379")
 		r := <-requests
 		require.Equal(t, "CONNECT etcd.invalid:2379", r.Method+" "+r.Host)
 		require.Equal(t, "Basic dXNlcjpzZWNyZXQ=", r.Header.Get("Proxy-Authorization"))
+
 		switch response {
-		case "":
+		case disconnects:
 			require.ErrorContains(t, err, "connect through proxy "+l.Addr().String()+": unexpected EOF")
-		case "nothing":
+		case hangs:
 			require.ErrorContains(t, err, context.Canceled.Error())
-		case "HTTP/1.1 502 Bad Gateway\r\n\r\n":
+		case rejects:
 			require.ErrorContains(t, err, "502 Bad Gateway")
-		default:
+		case connects:
 			require.NoError(t, err)
 			got, err := io.ReadAll(c)
 			require.NoError(t, err)
@@ -107,28 +121,33 @@ func TestDialer_ConnectsThroughAProxy(t *testing.T) {
 // A server may send an error and close the connection while the client is still writing. The write
 // error must not hide the server's error.
 func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	require.NoError(t, err)
-	defer l.Close()
+	l := listen(t)
 	for _, reason := range []string{"", "certificate required"} {
 		raw, err := net.Dial("tcp", l.Addr().String())
 		require.NoError(t, err)
 		c := newConn(raw)
 		defer c.Close()
+
 		server, err := l.Accept()
 		require.NoError(t, err)
 		_, err = io.WriteString(server, reason)
 		require.NoError(t, err)
 		server.Close()
-		for err = nil; err == nil; _, err = raw.Write([]byte("x")) {
+
+		// The first writes may succeed, until the server's reset arrives.
+		for err == nil {
+			_, err = raw.Write([]byte("x"))
 		}
 		require.ErrorIs(t, err, syscall.EPIPE)
-		write(t, c)
+		_, err = c.Write([]byte("x"))
+		require.NoError(t, err)
+
 		got, err := io.ReadAll(c)
 		require.Equal(t, reason, string(got))
 		if reason == "" {
 			require.ErrorIs(t, err, errClosedWithoutResponse)
 		}
+
 		require.NoError(t, raw.Close())
 		_, err = c.Read(make([]byte, 1))
 		require.ErrorIs(t, err, errUnresponsive, "closed by gRPC")

@@ -12,7 +12,9 @@ var (
 func ConfigOf[Client any](etcd *Client) *clientv3.Config { return configOf(etcd) }
 
 // FromOpaqueClient is [FromClient] for a version of clientv3 that hides its configuration.
-func FromOpaqueClient(etcd *clientv3.Client) *Source { return fromClient(etcd, nil, nil) }
+func FromOpaqueClient(etcd *clientv3.Client) *Source {
+	return fromClient(etcd, nil /* config */, nil /* transport */)
+}
 
 func ReadsTransport[Conn any](cc *Conn) bool {
 	_, ok := transportOf(cc)

@@ -21,10 +21,14 @@ type lookupResult struct {
 
 // scripted returns a resolver that gets the given results in turn, and the number of its lookups.
 func scripted(results ...lookupResult) (*resolver, *atomic.Int64) {
-	r, lookups := newResolver(), new(atomic.Int64)
+	r := newResolver()
+	lookups := new(atomic.Int64)
 	r.lookup = func(context.Context, string) ([]string, error) {
-		result := results[lookups.Add(1)-1]
-		if time.Sleep(result.after); result.err != nil {
+		turn := lookups.Add(1) - 1
+		result := results[turn]
+
+		time.Sleep(result.after)
+		if result.err != nil {
 			return nil, result.err
 		}
 		return []string{result.address}, nil
@@ -38,19 +42,34 @@ func TestResolve_AfterAnEarlierLookup(t *testing.T) {
 		want, err string
 		took      time.Duration
 	}{
-		"the host has moved":        {lookupResult{address: "127.0.0.2"}, "127.0.0.2:1", "", 0},
-		"the query is lost":         {lookupResult{after: 5 * time.Second, address: "127.0.0.2"}, "127.0.0.1:1", "", reuseAddressesAfter},
-		"the name server fails":     {lookupResult{err: &net.DNSError{Err: "server misbehaving"}}, "127.0.0.1:1", "", 0},
-		"the name no longer exists": {lookupResult{err: &net.DNSError{Err: "no such host", Name: "etcd", IsNotFound: true}}, "", "DNS error: lookup etcd: no such host", 0},
+		"the host has moved": {
+			second: lookupResult{address: "127.0.0.2"},
+			want:   "127.0.0.2:1",
+		},
+		"the query is lost": {
+			second: lookupResult{after: 5 * time.Second, address: "127.0.0.2"},
+			want:   "127.0.0.1:1",
+			took:   reuseAddressesAfter,
+		},
+		"the name server fails": {
+			second: lookupResult{err: &net.DNSError{Err: "server misbehaving"}},
+			want:   "127.0.0.1:1",
+		},
+		"the name no longer exists": {
+			second: lookupResult{err: &net.DNSError{Err: "no such host", Name: "etcd", IsNotFound: true}},
+			err:    "DNS error: lookup etcd: no such host",
+		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			defer time.Sleep(c.second.after)
+			defer time.Sleep(c.second.after) // lets the second lookup finish
 			r, _ := scripted(lookupResult{address: "127.0.0.1"}, c.second)
 			_, err := r.resolve(t.Context(), "etcd", "1")
 			require.NoError(t, err)
+
 			began := time.Now()
 			addresses, err := r.resolve(t.Context(), "etcd", "1")
 			require.Equal(t, c.took, time.Since(began), what)
+
 			if c.err != "" {
 				require.EqualError(t, err, c.err)
 				return
@@ -70,6 +89,7 @@ func TestResolve_SlowFirstLookup(t *testing.T) {
 			_, err := r.resolve(t.Context(), "etcd", "1")
 			require.EqualError(t, err, "DNS lookup of etcd is taking over 1s")
 		}
+
 		addresses, err := r.resolve(t.Context(), "etcd", "1")
 		require.NoError(t, err)
 		require.Equal(t, []string{"127.0.0.1:1"}, addresses)
@@ -87,17 +107,20 @@ func TestResolve_NeedsNoLookupForAnAddress(t *testing.T) {
 // Successive dials start with different addresses, in whatever order DNS lists them.
 func TestResolve_RotatesShuffledAddresses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r, hosts := newResolver(), []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}
+		r := newResolver()
+		hosts := []string{"10.0.0.1", "10.0.0.2", "10.0.0.3"}
 		r.lookup = func(context.Context, string) ([]string, error) {
 			hosts = []string{hosts[2], hosts[0], hosts[1]}
 			return hosts, nil
 		}
+
 		var first []string
 		for range 3 {
 			addresses, err := r.resolve(t.Context(), "etcd", "1")
 			require.NoError(t, err)
 			first = append(first, addresses[0])
 		}
+
 		require.ElementsMatch(t, []string{"10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"}, first)
 	})
 }
@@ -109,7 +132,8 @@ func TestResolve_FlappingName(t *testing.T) {
 		r := newResolver()
 		var lookups atomic.Int64
 		r.lookup = func(context.Context, string) ([]string, error) {
-			if lookups.Add(1)%2 == 0 {
+			lookup := lookups.Add(1)
+			if lookup%2 == 0 {
 				return nil, nil
 			}
 			return []string{"127.0.0.1"}, nil

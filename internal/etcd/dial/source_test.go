@@ -23,30 +23,47 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 	"github.com/PumpkinSeed/locker/internal/etcd/retry"
 	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/memnet"
 )
 
-// serve starts an in-memory etcd. It returns a configuration in which every endpoint leads there,
-// and the number of connections that have been opened with it.
-func serve(t *testing.T, endpoints ...string) (*memetcd.Cluster, clientv3.Config, *atomic.Int64) {
-	cluster, listener, dials := memetcd.New(memetcd.Config{}), bufconn.Listen(1<<16), new(atomic.Int64)
-	t.Cleanup(cluster.Close)
-	t.Cleanup(cluster.Leader().Serve(listener))
-	return cluster, configWith(t, endpoints, func(ctx context.Context, _ string) (net.Conn, error) {
-		dials.Add(1)
-		return listener.DialContext(ctx)
-	}), dials
+// A server is an in-memory etcd to which every endpoint leads.
+type server struct {
+	cluster *memetcd.Cluster
+	network *memnet.Network
+	dials   atomic.Int64
 }
 
-func configWith(t *testing.T, endpoints []string, dialer func(context.Context, string) (net.Conn, error)) clientv3.Config {
+// serve starts a server, which stops when the test ends.
+func serve(t *testing.T, options ...grpc.ServerOption) *server {
+	s := &server{cluster: memetcd.New(memetcd.Config{}), network: memnet.New()}
+	t.Cleanup(s.cluster.Close)
+
+	stop := s.cluster.Leader().Serve(s.network.Listen(memnet.AnyAddress), options...)
+	t.Cleanup(stop)
+	return s
+}
+
+// config returns a configuration that connects to the server, and counts its dials.
+func (s *server) config(t *testing.T, endpoints ...string) clientv3.Config {
+	return configWith(t, endpoints, func(ctx context.Context, address string) (net.Conn, error) {
+		s.dials.Add(1)
+		return s.network.Dial(ctx, address)
+	})
+}
+
+func configWith(
+	t *testing.T, endpoints []string, dialer func(context.Context, string) (net.Conn, error),
+) clientv3.Config {
 	return clientv3.Config{
-		Endpoints: endpoints, DialOptions: []grpc.DialOption{grpc.WithContextDialer(dialer)}, Logger: clientv3.NewCtxClient(t.Context()).GetLogger(),
+		Endpoints:   endpoints,
+		DialOptions: []grpc.DialOption{grpc.WithContextDialer(dialer)},
+		Logger:      clientv3.NewCtxClient(t.Context()).GetLogger(), // a no-op
 	}
 }
 
@@ -59,10 +76,14 @@ func newClient(t *testing.T, config clientv3.Config) *clientv3.Client {
 
 func newConn(t *testing.T, source *dial.Source, log slog.Handler) *request.Conn {
 	conn, err := request.NewConn(source, request.Config{
-		TTL: time.Minute, Timeout: time.Minute, Log: slog.New(log), OnDataLost: func(err error) { t.Error(err) },
+		TTL:        time.Minute,
+		Timeout:    time.Minute,
+		Log:        slog.New(log),
+		OnDataLost: func(err error) { t.Error(err) },
 	})
 	require.NoError(t, err)
 	t.Cleanup(conn.Close)
+
 	_, err = conn.Start(t.Context())
 	require.NoError(t, err)
 	return conn
@@ -83,8 +104,11 @@ func grant(t *testing.T, conn *request.Conn) *grpc.ClientConn {
 // lose their locks when a member fails.
 func TestConfigOf(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, want, _ := serve(t, "a")
-		want.Username, want.Password, want.DialTimeout, want.MaxCallSendMsgSize = "user", "password", time.Minute, 1<<10
+		want := serve(t).config(t, "a")
+		want.Username, want.Password = "user", "password"
+		want.DialTimeout = time.Minute
+		want.MaxCallSendMsgSize = 1 << 10
+
 		got := dial.ConfigOf(newClient(t, want))
 		require.NotNil(t, got, "clientv3 hides its configuration")
 		want.Endpoints = nil
@@ -136,6 +160,7 @@ func TestConfig_EveryFieldIsConsidered(t *testing.T) {
 		"BackoffWaitBetween":    "package retry has its own backoff",
 		"BackoffJitterFraction": "package retry has its own backoff",
 	}
+
 	for field := range reflect.TypeFor[clientv3.Config]().Fields() {
 		assert.NotEmpty(t, considered[field.Name], "what should locker do with Config.%s?", field.Name)
 	}
@@ -144,7 +169,8 @@ func TestConfig_EveryFieldIsConsidered(t *testing.T) {
 // Without the configuration, a Conn shares the etcd client's connection and its logins.
 func TestFromClient_UnreadableConfiguration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cluster, config, _ := serve(t, "a", "b")
+		server := serve(t)
+		config := server.config(t, "a", "b")
 		admin := newClient(t, config)
 		_, err := admin.UserAdd(t.Context(), "root", "secret")
 		require.NoError(t, err)
@@ -152,6 +178,7 @@ func TestFromClient_UnreadableConfiguration(t *testing.T) {
 		require.NoError(t, err)
 		_, err = admin.AuthEnable(t.Context())
 		require.NoError(t, err)
+
 		config.Username, config.Password = "root", "secret"
 		etcd := newClient(t, config)
 
@@ -159,19 +186,23 @@ func TestFromClient_UnreadableConfiguration(t *testing.T) {
 		handler := slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn})
 		newConn(t, dial.FromClient(etcd), handler)
 		require.Empty(t, log.String(), "the configuration is readable")
+
 		conn := newConn(t, dial.FromOpaqueClient(etcd), handler)
 		for range 3 {
 			require.Same(t, etcd.ActiveConnection(), grant(t, conn))
 			time.Sleep(time.Minute)
-			cluster.ExpireTokens()
+			server.cluster.ExpireTokens()
 		}
-		m, err := conn.Member(t.Context(), nil)
+
+		// A stream also works although the auth token has expired.
+		m, err := conn.Member(t.Context(), nil /* tried */)
 		require.NoError(t, err)
 		s, err := m.OpenWatches(t.Context())
 		require.NoError(t, err)
 		defer s.Cancel()
 		create := &pb.WatchCreateRequest{Key: []byte("key")}
-		require.NoError(t, s.Client.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		err = s.Client.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}})
+		require.NoError(t, err)
 		resp, err := s.Client.Recv()
 		require.NoError(t, err)
 		require.False(t, resp.Canceled, resp.CancelReason)
@@ -185,20 +216,22 @@ func TestFromClient_UnreadableConfiguration(t *testing.T) {
 // the program's connection no longer leads to a known member.
 func TestFromClient_SharesTheConnectionToASingleEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, config, dials := serve(t, "a")
-		etcd := newClient(t, config)
+		server := serve(t)
+		etcd := newClient(t, server.config(t, "a"))
 		conn := newConn(t, dial.FromClient(etcd), slog.DiscardHandler)
+
 		require.Same(t, etcd.ActiveConnection(), grant(t, conn))
 		time.Sleep(time.Minute)
-		require.EqualValues(t, 1, dials.Load())
+		require.EqualValues(t, 1, server.dials.Load())
 
 		etcd.SetEndpoints("a", "b")
 		time.Sleep(time.Minute)
 		require.Len(t, conn.Routes(), 2)
-		for _, on := range conn.Routes() {
-			require.NotSame(t, etcd.ActiveConnection(), on.GRPC)
+		for _, route := range conn.Routes() {
+			require.NotSame(t, etcd.ActiveConnection(), route.GRPC)
 		}
 		require.NotSame(t, etcd.ActiveConnection(), grant(t, conn))
+
 		_, err := etcd.Put(t.Context(), "key", "value")
 		require.NoError(t, err, "the program's connection must stay open")
 	})
@@ -206,7 +239,7 @@ func TestFromClient_SharesTheConnectionToASingleEndpoint(t *testing.T) {
 
 func TestFromClient_ForgetsAClosedClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, config, _ := serve(t, "a")
+		config := serve(t).config(t, "a")
 		config.Username, config.Password = "user", "password"
 		etcd := newClient(t, config)
 		dial.FromClient(etcd)
@@ -219,9 +252,11 @@ func TestFromClient_ForgetsAClosedClient(t *testing.T) {
 }
 
 func TestWithoutBlock(t *testing.T) {
-	agent, invalid := grpc.WithUserAgent("test"), grpc.WithDefaultServiceConfig("{")
+	agent := grpc.WithUserAgent("test")
+	invalid := grpc.WithDefaultServiceConfig("{")
 	//lint:ignore SA1019 programs use them
 	block, returnError := grpc.WithBlock(), grpc.WithReturnConnectionError()
+
 	for what, c := range map[string]struct{ options, want []grpc.DialOption }{
 		"no options":            {},
 		"none blocks":           {[]grpc.DialOption{agent}, []grpc.DialOption{agent}},
@@ -232,6 +267,7 @@ func TestWithoutBlock(t *testing.T) {
 	} {
 		before := slices.Clone(c.options)
 		rest, found := dial.WithoutBlock(c.options, dial.CanceledDial)
+
 		require.True(t, slices.Equal(c.want, rest), what)
 		require.Equal(t, len(c.want) < len(c.options), found, what)
 		require.True(t, slices.Equal(before, c.options), "%s: the caller's options were modified", what)
@@ -250,41 +286,31 @@ func TestWithoutBlock_EveryCanceledDialFails(t *testing.T) {
 // single endpoint must do the same, even after that endpoint has replaced the first, or a password
 // could be sent in plain text.
 func TestDial_MixedSchemes(t *testing.T) {
-	forms := []string{"host:2379", "http://host:2379", "https://host:2379", "HTTPS://host:2379/", "unix-host:2379", "unix:///socket", "unixs:///socket"}
-	// usesTLS reports whether the connection that the connect function opens begins with a TLS
-	// handshake. It also returns the address that was dialed.
-	usesTLS := func(t *testing.T, endpoints []string, secure *tls.Config, connect func(*testing.T, clientv3.Config)) (uses bool, address string) {
-		synctest.Test(t, func(t *testing.T) {
-			var first sync.Once
-			server := make(chan net.Conn, 1)
-			config := configWith(t, endpoints, func(_ context.Context, dialed string) (net.Conn, error) {
-				near, far := net.Pipe()
-				context.AfterFunc(t.Context(), func() { far.Close() })
-				first.Do(func() { address = dialed; server <- far })
-				return near, nil
-			})
-			config.TLS = secure
-			connect(t, config)
-			var record [1]byte
-			_, err := (<-server).Read(record[:])
-			require.NoError(t, err)
-			uses = record[0] == 0x16
-		})
-		return uses, address
+	forms := []string{
+		"host:2379",
+		"http://host:2379",
+		"https://host:2379",
+		"HTTPS://host:2379/",
+		"unix-host:2379",
+		"unix:///socket",
+		"unixs:///socket",
 	}
 	plain := func(t *testing.T, config clientv3.Config) { newClient(t, config).ActiveConnection().Connect() }
+
 	for _, secure := range []*tls.Config{nil, {}} {
 		for _, first := range forms {
 			want, _ := usesTLS(t, []string{first}, secure, plain)
 			for _, second := range forms {
 				_, wantAddress := usesTLS(t, []string{second}, secure, plain)
 				for name, newSource := range sources {
-					got, address := usesTLS(t, []string{first, second}, secure, func(t *testing.T, config clientv3.Config) {
-						connection, err := newSource(t, config).Dial(second, true)
+					dialSecond := func(t *testing.T, config clientv3.Config) {
+						connection, err := newSource(t, config).Dial(second, true /* spare */)
 						require.NoError(t, err)
 						t.Cleanup(func() { connection.Close() })
 						connection.GRPC.Connect()
-					})
+					}
+					got, address := usesTLS(t, []string{first, second}, secure, dialSecond)
+
 					what := fmt.Sprintf("%s: %s after %s, Config.TLS set: %t", name, second, first, secure != nil)
 					assert.Equal(t, want, got, "uses TLS: %s", what)
 					assert.Equal(t, wantAddress, address, what)
@@ -292,6 +318,37 @@ func TestDial_MixedSchemes(t *testing.T) {
 			}
 		}
 	}
+}
+
+// usesTLS reports whether the connection that the connect function opens begins with a TLS
+// handshake. It also returns the address that was dialed.
+func usesTLS(
+	t *testing.T, endpoints []string, secure *tls.Config, connect func(*testing.T, clientv3.Config),
+) (uses bool, address string) {
+	synctest.Test(t, func(t *testing.T) {
+		network := memnet.New()
+		listener := network.Listen(memnet.AnyAddress)
+		defer listener.Close()
+
+		var first sync.Once
+		config := configWith(t, endpoints, func(ctx context.Context, dialed string) (net.Conn, error) {
+			first.Do(func() { address = dialed })
+			return network.Dial(ctx, dialed)
+		})
+		config.TLS = secure
+		connect(t, config)
+
+		conn, err := listener.Accept()
+		require.NoError(t, err)
+		defer conn.Close()
+
+		const tlsHandshake = 0x16
+		var recordType [1]byte
+		_, err = conn.Read(recordType[:])
+		require.NoError(t, err)
+		uses = recordType[0] == tlsHandshake
+	})
+	return uses, address
 }
 
 // sources are the ways to get a Source for a configuration. None of them calls its dialer.
@@ -312,7 +369,9 @@ var sources = map[string]func(*testing.T, clientv3.Config) *dial.Source{
 func newIdleClient(t *testing.T, config clientv3.Config) *clientv3.Client {
 	config.DialOptions = append(config.DialOptions, grpc.EmptyDialOption{})
 	last := &config.DialOptions[len(config.DialOptions)-1]
-	*last = grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.ErrUnsupported })
+	*last = grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+		return nil, errors.ErrUnsupported
+	})
 	etcd := newClient(t, config)
 
 	*last = grpc.EmptyDialOption{} // the etcd client's configuration shares the slice
@@ -323,19 +382,19 @@ func newIdleClient(t *testing.T, config clientv3.Config) *clientv3.Client {
 func TestDial_TLSConfigChangesLater(t *testing.T) {
 	for name, newSource := range sources {
 		synctest.Test(t, func(t *testing.T) {
-			ca, listener := certs.NewAuthority(t), bufconn.Listen(1<<16)
-			cluster := memetcd.New(memetcd.Config{})
-			t.Cleanup(cluster.Close)
-			server := &tls.Config{Certificates: []tls.Certificate{ca.Issue(t, "etcd", "b")}}
-			t.Cleanup(cluster.Leader().Serve(listener, grpc.Creds(credentials.NewTLS(server))))
-			config := configWith(t, []string{"a", "b"}, func(ctx context.Context, _ string) (net.Conn, error) { return listener.DialContext(ctx) })
+			ca := certs.NewAuthority(t)
+			serverTLS := &tls.Config{Certificates: []tls.Certificate{ca.Issue(t, "etcd", "b")}}
+			server := serve(t, grpc.Creds(credentials.NewTLS(serverTLS)))
+
+			config := server.config(t, "a", "b")
 			config.TLS = &tls.Config{RootCAs: ca.Pool()}
 			source := newSource(t, config)
 
 			config.TLS.ServerName = "database"
-			connection, err := source.Dial("b", true)
+			connection, err := source.Dial("b", true /* spare */)
 			require.NoError(t, err, name)
 			defer connection.Close()
+
 			_, err = connection.Lease.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 10})
 			require.NoError(t, err, name)
 		})
@@ -346,13 +405,14 @@ func TestDial_TLSConfigChangesLater(t *testing.T) {
 func TestDial_IdleConnectionsDontPing(t *testing.T) {
 	for name, newSource := range sources {
 		synctest.Test(t, func(t *testing.T) {
-			_, config, dials := serve(t, "a", "b", "c")
+			server := serve(t)
+			config := server.config(t, "a", "b", "c")
 			config.DialKeepAliveTime = 10 * time.Second
 			config.PermitWithoutStream = true
 			conn := newConn(t, newSource(t, config), slog.DiscardHandler)
 
 			time.Sleep(10 * time.Minute)
-			assert.EqualValues(t, len(conn.Routes()), dials.Load(), name)
+			assert.EqualValues(t, len(conn.Routes()), server.dials.Load(), name)
 		})
 	}
 }
