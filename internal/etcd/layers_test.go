@@ -27,15 +27,9 @@ func TestLockPackagesUseOnlyTheFacade(t *testing.T) {
 // Package etcd and its subpackages know nothing about locks: syncutil and userfile are the only
 // other packages of this module that they may import.
 func TestNoLocksBehindTheFacade(t *testing.T) {
-	entries, err := os.ReadDir(".")
-	require.NoError(t, err)
-	folders := []string{"."}
-	for _, entry := range entries {
-		if entry.IsDir() {
-			folders = append(folders, entry.Name())
-		}
-	}
+	folders := append([]string{"."}, subpackages(t)...)
 	require.Contains(t, folders, "request")
+
 	for _, folder := range folders {
 		for _, path := range imports(t, folder) {
 			if strings.HasPrefix(path, module) {
@@ -49,24 +43,42 @@ func TestNoLocksBehindTheFacade(t *testing.T) {
 // documents.
 func TestSubpackagesImportOneWay(t *testing.T) {
 	layers := [][]string{
-		{"failure"}, {"creds", "member"}, {"retry"}, {"login"}, {"trust"}, {"dial"}, {"request"}, {"lease", "watch", "groupcommit"},
+		{"failure"},
+		{"creds", "member"},
+		{"retry"},
+		{"login"},
+		{"trust"},
+		{"dial"},
+		{"request"},
+		{"lease", "watch", "groupcommit"},
 	}
-	entries, err := os.ReadDir(".")
-	require.NoError(t, err)
-	for _, entry := range entries {
-		if entry.IsDir() {
-			require.Contains(t, slices.Concat(layers...), entry.Name(), "every subpackage needs a layer")
-		}
+	for _, folder := range subpackages(t) {
+		require.Contains(t, slices.Concat(layers...), folder, "every subpackage needs a layer")
 	}
+
 	for i, layer := range layers {
+		earlier := slices.Concat(layers[:i]...)
 		for _, folder := range layer {
 			for _, path := range imports(t, folder) {
 				if name, ok := strings.CutPrefix(path, module+"/internal/etcd/"); ok {
-					require.Contains(t, slices.Concat(layers[:i]...), name, "%s imports %s", folder, name)
+					require.Contains(t, earlier, name, "%s imports %s", folder, name)
 				}
 			}
 		}
 	}
+}
+
+// subpackages returns the directories of package etcd's subpackages.
+func subpackages(t *testing.T) (folders []string) {
+	entries, err := os.ReadDir(".")
+	require.NoError(t, err)
+
+	for _, entry := range entries {
+		if entry.IsDir() {
+			folders = append(folders, entry.Name())
+		}
+	}
+	return folders
 }
 
 // imports returns the import paths used by the non-test files in a directory.
@@ -74,10 +86,12 @@ func imports(t *testing.T, folder string) (paths []string) {
 	names, err := filepath.Glob(filepath.Join(folder, "*.go"))
 	require.NoError(t, err)
 	require.NotEmpty(t, names, folder)
+
 	for _, name := range names {
 		if strings.HasSuffix(name, "_test.go") {
 			continue
 		}
+
 		file, err := parser.ParseFile(token.NewFileSet(), name, nil, parser.ImportsOnly)
 		require.NoError(t, err)
 		for _, spec := range file.Imports {
