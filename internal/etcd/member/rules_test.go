@@ -31,11 +31,17 @@ type scene struct {
 }
 
 func newScene(routes int, kind Kind, limit time.Duration) *scene {
-	s := &scene{message: Message{Kind: kind, Sent: start, Limit: limit}, delay: minOverdue, term: 1}
+	s := &scene{
+		message: Message{Kind: kind, Sent: start, Limit: limit},
+		delay:   minOverdue,
+		term:    1,
+	}
+
 	for range routes {
-		on := &Route{}
-		on.state, on.speed = connectivity.Ready, on.afterRequest(ms)
-		s.routes = append(s.routes, on)
+		route := &Route{}
+		route.state = connectivity.Ready
+		route.speed = route.afterRequest(ms)
+		s.routes = append(s.routes, route)
 	}
 	return s
 }
@@ -43,16 +49,18 @@ func newScene(routes int, kind Kind, limit time.Duration) *scene {
 // round sends a round of probes at the given time.
 func (s *scene) round(sent time.Duration) {
 	best := s.bestRankLocked()
-	for _, on := range s.routes {
-		on.health = on.afterProbesSent(on.probesDue(len(s.routes) == 1, best), at(sent))
+	onlyRoute := len(s.routes) == 1
+	for _, route := range s.routes {
+		due := route.probesDue(onlyRoute, best)
+		route.health = route.afterProbesSent(due, at(sent))
 	}
 }
 
 // respond delivers the response to a probe.
-func (s *scene) respond(route int, sent, arrived time.Duration, r Reply) {
-	on := s.routes[route]
-	s.recordLocked(on, response{Reply: r, sent: at(sent), arrived: at(arrived)}, s.delay)
-	on.health = on.afterProbeEnd()
+func (s *scene) respond(routeIndex int, sent, arrived time.Duration, r Reply) {
+	route := s.routes[routeIndex]
+	s.recordLocked(route, response{Reply: r, sent: at(sent), arrived: at(arrived)}, s.delay)
+	route.health = route.afterProbeEnd()
 }
 
 // probe sends a round, to which the given routes respond after the same time, in Raft term 1.
@@ -63,24 +71,46 @@ func (s *scene) probe(sent, took time.Duration, routes ...int) {
 	}
 }
 
+// resendAt returns when the message is resent, or never.
 func (s *scene) resendAt() time.Duration {
 	own := s.routes[0]
 	v := evidence{
-		route: own.health, hasBetterRoute: s.bestRankLocked() < own.rank(), onlyRoute: len(s.routes) == 1, firstResponse: s.firstResponse, electedAt: s.electedAt,
-		delay: s.delay, overdue: overdue(s.message, own.minLatency, s.delay), termWhenSent: s.term, term: max(s.term, s.firstResponse.Term),
+		route:          own.health,
+		hasBetterRoute: s.bestRankLocked() < own.rank(),
+		onlyRoute:      len(s.routes) == 1,
+		firstResponse:  s.firstResponse,
+		electedAt:      s.electedAt,
+		delay:          s.delay,
+		overdue:        overdue(s.message, own.minLatency, s.delay),
+		termWhenSent:   s.term,
+		term:           max(s.term, s.firstResponse.Term),
 	}
-	if resendAt, _ := v.resendAt(s.message); !resendAt.IsZero() {
-		return resendAt.Sub(start)
+
+	resendAt, _ := v.resendAt(s.message)
+	if resendAt.IsZero() {
+		return never
 	}
-	return never
+	return resendAt.Sub(start)
 }
 
 // Each row gives the time at which a message is resent, and whether new messages avoid its route.
 func TestRules(t *testing.T) {
-	const timeout, backstop = 5 * time.Second, (5*time.Second + minOverdue) / 2
-	hung := func(sent time.Duration) func(*scene) { return func(s *scene) { s.probe(sent, ms, 1, 2) } }
-	quick := func(sent time.Duration) func(*scene) { return func(s *scene) { s.probe(sent, ms, 0, 1, 2) } }
-	inState := func(state connectivity.State) func(*scene) { return func(s *scene) { s.routes[0].state = state } }
+	const (
+		timeout  = 5 * time.Second
+		backstop = (timeout + minOverdue) / 2
+	)
+
+	// These return the events that several rows share. A Raft term or member ID of 0 stands for a
+	// denied probe, whose response has no header.
+	hung := func(sent time.Duration) func(*scene) {
+		return func(s *scene) { s.probe(sent, ms, 1, 2) }
+	}
+	quick := func(sent time.Duration) func(*scene) {
+		return func(s *scene) { s.probe(sent, ms, 0, 1, 2) }
+	}
+	inState := func(state connectivity.State) func(*scene) {
+		return func(s *scene) { s.routes[0].state = state }
+	}
 	election := func(sent time.Duration, term uint64) func(*scene) {
 		return func(s *scene) {
 			s.round(sent)
@@ -96,6 +126,7 @@ func TestRules(t *testing.T) {
 			}
 		}
 	}
+
 	for _, row := range []struct {
 		name    string
 		routes  int
@@ -108,12 +139,18 @@ func TestRules(t *testing.T) {
 		{"healthy cluster: no probe has been sent", 3, Request, timeout, func(*scene) {}, never, false},
 		{"member frozen or partitioned", 3, Request, timeout, hung(25 * ms), 126 * ms, true},
 		{"member frozen, short deadline", 3, Request, 60 * ms, hung(25 * ms), 41 * ms, true},
-		{"member frozen in a slow cluster", 3, Request, timeout, func(s *scene) { s.delay = time.Second; s.probe(time.Second, 250*ms, 1, 2) }, 2250 * ms, true},
+		{"member frozen in a slow cluster", 3, Request, timeout, func(s *scene) {
+			s.delay = time.Second
+			s.probe(time.Second, 250*ms, 1, 2)
+		}, 2250 * ms, true},
 		{"member reconnecting or draining", 3, Request, timeout, inState(connectivity.Connecting), 100 * ms, true},
 		{"member reconnecting, short deadline", 3, Request, 200 * ms, inState(connectivity.Connecting), 50 * ms, true},
 		{"member down, and gRPC waits for it", 3, Request, timeout, inState(connectivity.TransientFailure), 100 * ms, true},
 		{"only member reconnecting", 1, Request, timeout, inState(connectivity.Connecting), never, false},
-		{"member far away", 3, Request, timeout, func(s *scene) { s.routes[0].minLatency = 300 * ms; s.probe(25*ms, ms, 1, 2) }, 600 * ms, true},
+		{"member far away", 3, Request, timeout, func(s *scene) {
+			s.routes[0].minLatency = 300 * ms
+			s.probe(25*ms, ms, 1, 2)
+		}, 600 * ms, true},
 		{"member slower than the others within the tolerance", 3, Request, timeout, func(s *scene) {
 			s.probe(25*ms, ms, 1, 2)
 			s.respond(0, 25*ms, 115*ms, Reply{Member: 1, Term: 1})
@@ -122,11 +159,18 @@ func TestRules(t *testing.T) {
 			s.probe(25*ms, ms, 1)
 			s.routes[1].state = connectivity.TransientFailure
 		}, never, false},
+
 		{"overload or slow disks", 3, Request, timeout, func(s *scene) { s.probe(25*ms, 1500*ms, 0, 1, 2) }, 6 * time.Second, false},
 		{"overload with one endpoint", 1, Request, timeout, func(s *scene) { s.probe(25*ms, 1500*ms, 0, 0, 0) }, 6 * time.Second, false},
-		{"slow writes but quick reads", 3, Request, timeout, func(s *scene) { s.delay = 8 * time.Second; quick(25 * ms)(s) }, 8 * time.Second, false},
+		{"slow writes but quick reads", 3, Request, timeout, func(s *scene) {
+			s.delay = 8 * time.Second
+			quick(25 * ms)(s)
+		}, 8 * time.Second, false},
 		{"request dropped", 3, Request, timeout, quick(25 * ms), backstop, false},
-		{"first request dropped by an election that has just ended", 3, Request, timeout, func(s *scene) { s.term = 0; quick(500 * ms)(s) }, time.Second, false},
+		{"first request dropped by an election that has just ended", 3, Request, timeout, func(s *scene) {
+			s.term = 0
+			quick(500 * ms)(s)
+		}, time.Second, false},
 		{"first request on a partitioned leader: the probes waited for the election", 3, Request, timeout, func(s *scene) {
 			s.term = 0
 			s.probe(500*ms, 900*ms, 1, 2)
@@ -136,10 +180,17 @@ func TestRules(t *testing.T) {
 			s.probe(500*ms, 200*ms, 1, 2)
 		}, time.Second, true},
 		{"request dropped by the only member", 1, Request, timeout, behindProxy(25*ms, 1, 1, 1), backstop, false},
-		{"request dropped twice", 3, Request, timeout, func(s *scene) { s.message.Backstopped = true; quick(25 * ms)(s) }, never, false},
+		{"request dropped twice", 3, Request, timeout, func(s *scene) {
+			s.message.Backstopped = true
+			quick(25 * ms)(s)
+		}, never, false},
+
 		{"no quorum, or packets dropped", 3, Request, timeout, func(s *scene) { s.round(25 * ms) }, never, false},
 		{"election", 3, Request, timeout, election(25*ms, 2), 25 * ms, false},
-		{"election after three resends", 3, Request, timeout, func(s *scene) { s.message.Resends = 3; election(25*ms, 2)(s) }, 200 * ms, false},
+		{"election after three resends", 3, Request, timeout, func(s *scene) {
+			s.message.Resends = 3
+			election(25*ms, 2)(s)
+		}, 200 * ms, false},
 		{"election that only the first response reveals", 3, Request, timeout, func(s *scene) {
 			s.round(25 * ms)
 			s.recordLocked(s.routes[1], response{sent: at(25 * ms), electedAt: at(30 * ms), arrived: at(40 * ms)}, s.delay)
@@ -147,6 +198,7 @@ func TestRules(t *testing.T) {
 		}, 25 * ms, false},
 		{"election, probes denied", 3, Request, timeout, election(25*ms, 0), 25 * ms, false},
 		{"long silence without an election", 3, Request, timeout, election(25*ms, 1), 5900 * ms, false},
+
 		{"member frozen behind a proxy", 1, Request, timeout, behindProxy(25*ms, 1, 1), 126 * ms, false},
 		{"member has been frozen behind a proxy for a while", 1, Request, timeout, behindProxy(-time.Second, 1, 1), 25 * ms, false},
 		{"leader frozen behind a proxy: the last probes waited for the election", 1, Request, timeout, func(s *scene) {
@@ -157,7 +209,10 @@ func TestRules(t *testing.T) {
 			s.probe(25*ms, ms, 0, 0)
 		}, 25 * ms, false},
 		{"proxy whose probes miss the frozen member", 1, Request, timeout, behindProxy(25*ms, 1, 2, 1), 125 * ms, false},
-		{"proxy, second resend", 1, Request, timeout, func(s *scene) { s.message.Resends = 1; behindProxy(25*ms, 1, 2, 1)(s) }, 225 * ms, false},
+		{"proxy, second resend", 1, Request, timeout, func(s *scene) {
+			s.message.Resends = 1
+			behindProxy(25*ms, 1, 2, 1)(s)
+		}, 225 * ms, false},
 		{"member was replaced behind a connection that stayed open", 1, Request, timeout, func(s *scene) {
 			behindProxy(-time.Hour, 1, 1, 1)(s)
 			for age := 4 * time.Minute; age > 0; age -= time.Minute {
@@ -173,7 +228,10 @@ func TestRules(t *testing.T) {
 		{"watch stream is stuck", 3, Watch, timeout, quick(400 * ms), 25 * ms, false},
 
 		{"login: dropped by an election that no probe shows", 3, Login, timeout, quick(250 * ms), 2500 * ms, false},
-		{"login: dropped twice", 3, Login, timeout, func(s *scene) { s.message.Backstopped = true; quick(250 * ms)(s) }, never, false},
+		{"login: dropped twice", 3, Login, timeout, func(s *scene) {
+			s.message.Backstopped = true
+			quick(250 * ms)(s)
+		}, never, false},
 		{"login: burst that slows every probe", 3, Login, timeout, func(s *scene) {
 			s.probe(250*ms, 1500*ms, 0, 1, 2)
 			s.probe(2*time.Second, 500*ms, 0, 1, 2)
@@ -198,6 +256,7 @@ func TestRules(t *testing.T) {
 		t.Run(row.name, func(t *testing.T) {
 			s := newScene(row.routes, row.kind, row.limit)
 			row.events(s)
+
 			assert.Equal(t, row.resend, s.resendAt())
 			assert.Equal(t, row.avoided, s.bestRankLocked() < s.routes[0].rank())
 		})
@@ -222,17 +281,19 @@ func TestReadmission(t *testing.T) {
 		{"flapping", []time.Duration{veryLate, timely, timely, late, timely}, true, true},
 	} {
 		t.Run(row.name, func(t *testing.T) {
-			s, now := newScene(2, Request, time.Second), time.Duration(0)
+			s := newScene(2, Request, time.Second)
+			var now time.Duration
 			for _, took := range row.responses {
 				s.probe(now, ms, 1)
 				s.respond(0, now, now+took, Reply{})
 				now += minRecheck
 			}
-			on := s.routes[0]
-			assert.Equal(t, row.avoided, on.rank() != healthy, "avoided")
-			assert.Equal(t, row.avoided, on.superseded(s.bestRankLocked(), at(now)), "streams move")
-			assert.Equal(t, row.avoided, on.recheckDue(at(now-minRecheck), at(now)), "probed again")
-			assert.Equal(t, row.bad, on.bad(at(now)), "logged")
+
+			route := s.routes[0]
+			assert.Equal(t, row.avoided, route.rank() != healthy, "avoided")
+			assert.Equal(t, row.avoided, route.superseded(s.bestRankLocked(), at(now)), "streams move")
+			assert.Equal(t, row.avoided, route.recheckDue(at(now-minRecheck), at(now)), "probed again")
+			assert.Equal(t, row.bad, route.bad(at(now)), "logged")
 		})
 	}
 }
@@ -245,6 +306,7 @@ func TestSuperseded_NeedsAHealthyRoute(t *testing.T) {
 	s.respond(0, 0, 2*time.Second, Reply{})
 	leaves := func() bool { return s.routes[0].superseded(s.bestRankLocked(), at(2*time.Second)) }
 	require.True(t, leaves())
+
 	s.routes[1].state = connectivity.TransientFailure
 	require.False(t, leaves())
 }
@@ -293,10 +355,12 @@ func TestGap(t *testing.T) {
 
 // A member that is 40 ms away is no match for a near one for long, however slow that has been.
 func TestCost_ForgetsASlowSpell(t *testing.T) {
-	near, far := speed{usedAt: start}.afterRequest(ms), speed{usedAt: at(time.Minute)}.afterRequest(40*ms)
+	near := speed{usedAt: start}.afterRequest(ms)
+	far := speed{usedAt: at(time.Minute)}.afterRequest(40 * ms)
 	for range 10 {
 		near = near.afterRequest(2 * time.Second)
 	}
+
 	require.Greater(t, near.cost(start), far.cost(at(time.Minute)))
 	require.Less(t, near.cost(at(time.Minute)), far.cost(at(time.Minute)))
 }
@@ -305,17 +369,29 @@ func TestCost_ForgetsASlowSpell(t *testing.T) {
 func TestDistant(t *testing.T) {
 	s := newScene(3, Watch, time.Second)
 	near, zone, region := s.routes[0], s.routes[1], s.routes[2]
-	zone.speed, region.speed = speed{}.afterRequest(20*ms), speed{}.afterRequest(70*ms)
-	leaves := func(on *Route) bool { return on.distant(s.fastestLocked()) }
+	zone.speed = speed{}.afterRequest(20 * ms)
+	region.speed = speed{}.afterRequest(70 * ms)
+	leaves := func(route *Route) bool { return route.distant(s.fastestLocked()) }
 	require.True(t, leaves(region))
 	require.False(t, leaves(zone))
-	zone.strikes, near.latency = 1, 30*ms
+
+	zone.strikes = 1
+	near.latency = 30 * ms
 	require.False(t, leaves(region))
 	require.False(t, leaves(near))
 }
 
 func TestCandidates(t *testing.T) {
-	ordered := []candidate{{healthy, 0, ms}, {healthy, 0, 2 * ms}, {healthy, 1, ms}, {healthy, 2, 0}, {recovering, 0, 0}, {silent, 0, 0}, {connecting, 0, 0}}
+	ordered := []candidate{
+		{rank: healthy, cost: ms},
+		{rank: healthy, cost: 2 * ms},
+		{rank: healthy, tried: 1, cost: ms},
+		{rank: healthy, tried: 2},
+		{rank: recovering},
+		{rank: silent},
+		{rank: connecting},
+	}
+
 	for i, a := range ordered {
 		for j, b := range ordered {
 			require.Equal(t, i < j, a.betterThan(b), "%v, %v", a, b)
@@ -330,7 +406,9 @@ func TestDurations(t *testing.T) {
 		window  = ttl*2/3 - ttl/10 // from when a keepalive is due until the lease is lost
 	)
 	keepalive := Message{Kind: Keepalive, Limit: ttl / 2}
-	due, stall := overdue(keepalive, ms, minOverdue), stall(keepalive.Limit, 0)
+	due := overdue(keepalive, ms, minOverdue)
+	stall := stall(keepalive.Limit, 0)
+
 	for _, r := range []struct {
 		shorter, longer time.Duration
 		why             string

@@ -28,15 +28,20 @@ type fixture struct {
 
 // newFixture returns a Set whose probes take the time that the latency function returns.
 func newFixture(t *testing.T, latency func(*Route) time.Duration, endpoints ...string) *fixture {
-	f, tasks := &fixture{}, new(syncutil.Group)
+	tasks := new(syncutil.Group)
 	t.Cleanup(tasks.Wait)
+
+	f := &fixture{}
 	f.endpoints.Store(&endpoints)
 	f.Set = NewSet(Config{
-		Life: t.Context(), Tasks: tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
+		Life:      t.Context(),
+		Tasks:     tasks,
+		Log:       slog.New(slog.DiscardHandler),
+		Term:      func() uint64 { return 1 },
 		Endpoints: func() []string { return *f.endpoints.Load() },
 		Dial:      func(string, bool) (Connection, error) { return Connection{}, nil },
-		Probe: func(ctx context.Context, on *Route) (Reply, error) {
-			syncutil.Sleep(ctx, latency(on))
+		Probe: func(ctx context.Context, route *Route) (Reply, error) {
+			syncutil.Sleep(ctx, latency(route))
 			return Reply{Member: 1, Term: 1}, ctx.Err()
 		},
 	})
@@ -44,17 +49,32 @@ func newFixture(t *testing.T, latency func(*Route) time.Duration, endpoints ...s
 	return f
 }
 
+// dialDownMember returns a gRPC client whose dials all fail, and the number of those dials.
+func dialDownMember(endpoint string) (*grpc.ClientConn, *atomic.Int64, error) {
+	dials := new(atomic.Int64)
+	down := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
+		dials.Add(1)
+		return nil, errors.New("down")
+	})
+	plaintext := grpc.WithTransportCredentials(insecure.NewCredentials())
+
+	cc, err := grpc.NewClient("passthrough:///"+endpoint, down, plaintext)
+	return cc, dials, err
+}
+
 // An endpoint is replaced while its probe is in flight. It may no longer belong to the cluster, so
 // its quick response is no reason to avoid the new member.
 func TestProbe_IgnoresARemovedEndpoint(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		latencies := map[string]time.Duration{"old": 10 * ms, "new": 500 * ms}
-		f := newFixture(t, func(on *Route) time.Duration { return latencies[on.endpoint] }, "old")
+		f := newFixture(t, func(route *Route) time.Duration { return latencies[route.endpoint] }, "old")
 		f.sendRound(time.Minute)
+
 		f.endpoints.Store(&[]string{"new"})
 		require.NoError(t, f.syncRoutes())
 		f.sendRound(time.Minute)
 		time.Sleep(250 * ms)
+
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		require.Equal(t, healthy, f.bestRankLocked())
@@ -65,15 +85,19 @@ func TestProbe_IgnoresARemovedEndpoint(t *testing.T) {
 // stays open.
 func TestSync_ClosesDuplicateConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f := newFixture(t, nil, "old")
+		f := newFixture(t, nil /* latency */, "old")
 		var open atomic.Int64
 		f.config.Dial = func(string, bool) (Connection, error) {
 			time.Sleep(ms) // lets every caller find that the route is missing
-			down := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) { return nil, errors.New("down") })
-			cc, err := grpc.NewClient("passthrough:///new", down, grpc.WithTransportCredentials(insecure.NewCredentials()))
+			cc, _, err := dialDownMember("new")
 			open.Add(1)
-			return Connection{GRPC: cc, Close: func() error { open.Add(-1); return cc.Close() }}, err
+			closeConn := func() error {
+				open.Add(-1)
+				return cc.Close()
+			}
+			return Connection{GRPC: cc, Close: closeConn}, err
 		}
+
 		f.endpoints.Store(&[]string{"new"})
 		var all sync.WaitGroup
 		for range 3 {
@@ -81,6 +105,7 @@ func TestSync_ClosesDuplicateConnections(t *testing.T) {
 		}
 		all.Wait()
 		synctest.Wait()
+
 		require.Len(t, f.Routes(), 1)
 		require.EqualValues(t, 1, open.Load())
 	})
@@ -91,8 +116,8 @@ func TestSync_ClosesDuplicateConnections(t *testing.T) {
 func TestSpare_KeepsTheSpeedOfItsMember(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var dead *Route
-		f := newFixture(t, func(on *Route) time.Duration {
-			if on == dead {
+		f := newFixture(t, func(route *Route) time.Duration {
+			if route == dead {
 				return time.Hour
 			}
 			return 300 * ms
@@ -100,8 +125,10 @@ func TestSpare_KeepsTheSpeedOfItsMember(t *testing.T) {
 		dead = f.Routes()[0]
 		f.Responded()
 		f.Measure(dead, ms)
+
 		f.sendRound(time.Minute)
 		time.Sleep(2 * usualStall)
+
 		require.False(t, slices.Contains(f.Routes(), dead), "the connection should have been replaced")
 		require.Equal(t, minOverdue, f.Overdue(Message{Limit: time.Minute}))
 	})
@@ -119,10 +146,12 @@ func TestSpare_NearestFirst(t *testing.T) {
 			}
 			return Connection{}, errors.New("down")
 		}
+
 		f.Responded()
-		for _, on := range f.Routes() {
-			f.Measure(on, distances[on.endpoint])
+		for _, route := range f.Routes() {
+			f.Measure(route, distances[route.endpoint])
 		}
+
 		f.sendRound(time.Minute)
 		for _, want := range []string{"b", "d", "c", "e", "a"} {
 			require.Equal(t, want, <-dialed)
@@ -134,19 +163,14 @@ func TestSpare_NearestFirst(t *testing.T) {
 // because gRPC's reset would race with the program's next call to SetEndpoints.
 func TestRedial_SkipsAConnectionWithoutEndpoints(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var dials atomic.Int64
-		down := grpc.WithContextDialer(func(context.Context, string) (net.Conn, error) {
-			dials.Add(1)
-			return nil, errors.New("down")
-		})
-		cc, err := grpc.NewClient("passthrough:///a", down, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		cc, dials, err := dialDownMember("a")
 		require.NoError(t, err)
 		defer cc.Close()
 		cc.Connect()
 		synctest.Wait()
 
 		hasEndpoints := false
-		f := newFixture(t, nil, "a")
+		f := newFixture(t, nil /* latency */, "a")
 		f.Routes()[0].Connection = Connection{GRPC: cc, HasEndpoints: func() bool { return hasEndpoints }}
 
 		f.Redial()
