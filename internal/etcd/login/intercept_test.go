@@ -19,9 +19,15 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
+// retryLogin sends a login through the [Retry] interceptor.
+func retryLogin(ctx context.Context, invoke grpc.UnaryInvoker) error {
+	return Retry(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil /* cc */, invoke)
+}
+
 func TestRetry(t *testing.T) {
 	down := status.Error(codes.Unavailable, "etcd is down")
 	learner := status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
+
 	for what, c := range map[string]struct {
 		responses []error // the last one is repeated
 		want      string
@@ -37,8 +43,11 @@ func TestRetry(t *testing.T) {
 				invoke := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 					mu.Lock()
 					defer mu.Unlock()
+
 					err := c.responses[0]
-					c.responses = c.responses[min(1, len(c.responses)-1):]
+					if len(c.responses) > 1 {
+						c.responses = c.responses[1:]
+					}
 					return err
 				}
 				twice := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, opts ...grpc.CallOption) error {
@@ -46,9 +55,11 @@ func TestRetry(t *testing.T) {
 					// locker.Config to NewFromConfig.
 					return Retry(ctx, method, req, reply, cc, invoke, opts...)
 				}
+
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				defer cancel()
-				err := Retry(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, twice)
+				err := retryLogin(ctx, twice)
+
 				if c.want == "" {
 					require.NoError(t, err)
 					return
@@ -80,19 +91,25 @@ func TestRetry_ResendsOnEvidence(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var requests, checked atomic.Int64
 			invoke := func(ctx context.Context, _ string, req, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
-				if member := (requests.Add(1) - 1) % 3; member == c.hanging {
+				turn := requests.Add(1) - 1
+				member := turn % 3
+				_, isLogin := req.(*pb.AuthenticateRequest)
+
+				switch {
+				case member == c.hanging:
 					<-ctx.Done()
-				} else if _, ok := req.(*pb.AuthenticateRequest); ok {
+				case isLogin:
 					checked.Add(1)
 					syncutil.Sleep(ctx, c.login)
-				} else if c.hanging < 0 { // a probe waits for a CPU too
+				case c.hanging < 0: // a probe waits for a CPU too
 					syncutil.Sleep(ctx, c.login/8)
 				}
 				return ctx.Err()
 			}
+
 			ctx, cancel := context.WithTimeout(t.Context(), c.timeout)
 			defer cancel()
-			require.NoError(t, Retry(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, invoke), what)
+			require.NoError(t, retryLogin(ctx, invoke), what)
 			require.LessOrEqual(t, checked.Load(), c.checked, what)
 		})
 	}
@@ -115,6 +132,7 @@ func TestRetry_ResendAvoidsASlowMember(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			defer cancel()
+
 			var turn atomic.Int64
 			invoke := func(ctx context.Context, _ string, _, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
 				n := turn.Add(1)
@@ -124,7 +142,8 @@ func TestRetry_ResendAvoidsASlowMember(t *testing.T) {
 				}
 				return ctx.Err()
 			}
-			require.NoError(t, Retry(ctx, "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, invoke), shift)
+
+			require.NoError(t, retryLogin(ctx, invoke), shift)
 		})
 	}
 }

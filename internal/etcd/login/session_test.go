@@ -26,18 +26,26 @@ import (
 type fixture struct {
 	*Session
 	pb.AuthClient
+
+	// A test sets these while no login is in flight.
 	hung        bool // probes get no response
 	probeTime   time.Duration
 	ignoreFirst int64 // how many initial logins hang
-	requests    atomic.Int64
 	err         error // if set, logins fail with this error
+
+	requests atomic.Int64 // the logins that the server has received
 }
 
 func newFixture(t *testing.T) *fixture {
-	f, tasks := &fixture{}, new(syncutil.Group)
+	tasks := new(syncutil.Group)
 	t.Cleanup(tasks.Wait)
+
+	f := &fixture{}
 	members := member.NewSet(member.Config{
-		Life: t.Context(), Tasks: tasks, Log: slog.New(slog.DiscardHandler), Term: func() uint64 { return 1 },
+		Life:      t.Context(),
+		Tasks:     tasks,
+		Log:       slog.New(slog.DiscardHandler),
+		Term:      func() uint64 { return 1 },
 		Endpoints: func() []string { return []string{"a"} },
 		Dial:      func(string, bool) (member.Connection, error) { return member.Connection{Auth: f}, nil },
 		Probe: func(ctx context.Context, _ *member.Route) (member.Reply, error) {
@@ -49,19 +57,28 @@ func newFixture(t *testing.T) *fixture {
 		},
 	})
 	require.NoError(t, members.Start())
+
 	f.Session = NewSession(Config{
-		Life: t.Context(), Tasks: tasks, Members: members, TTL: 10 * time.Second, Timeout: 5 * time.Second,
-		Credentials: func() (string, string) { return "user", "password" }, OnRejected: func() bool { return true },
+		Life:        t.Context(),
+		Tasks:       tasks,
+		Members:     members,
+		TTL:         10 * time.Second,
+		Timeout:     5 * time.Second,
+		Credentials: func() (string, string) { return "user", "password" },
+		OnRejected:  func() bool { return true },
 	})
 	return f
 }
 
-func (f *fixture) Authenticate(ctx context.Context, _ *pb.AuthenticateRequest, _ ...grpc.CallOption) (*pb.AuthenticateResponse, error) {
+func (f *fixture) Authenticate(
+	ctx context.Context, _ *pb.AuthenticateRequest, _ ...grpc.CallOption,
+) (*pb.AuthenticateResponse, error) {
 	n := f.requests.Add(1)
 	if n <= f.ignoreFirst {
 		<-ctx.Done()
 	}
 	syncutil.Sleep(ctx, time.Second)
+
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}
@@ -73,9 +90,10 @@ func (f *fixture) Authenticate(ctx context.Context, _ *pb.AuthenticateRequest, _
 
 // logIn returns the auth token that a request would carry.
 func (f *fixture) logIn(ctx context.Context) (authToken string, err error) {
-	t, err := f.Await(ctx)
-	for _, option := range t.Attach() {
-		md, _ := option.(grpc.PerRPCCredsCallOption).Creds.GetRequestMetadata(ctx)
+	token, err := f.Await(ctx)
+	for _, option := range token.Attach() {
+		creds := option.(grpc.PerRPCCredsCallOption).Creds
+		md, _ := creds.GetRequestMetadata(ctx)
 		authToken = md[rpctypes.TokenFieldNameGRPC]
 	}
 	return authToken, err
@@ -89,7 +107,12 @@ func (f *fixture) requireToken(t *testing.T, want string) {
 }
 
 // reject acts as if etcd had rejected the current auth token.
-func (f *fixture) reject() { f.Check(f.Known(), nil, rpctypes.ErrGRPCInvalidAuthToken) }
+func (f *fixture) reject() { f.Check(f.Known(), nil /* route */, rpctypes.ErrGRPCInvalidAuthToken) }
+
+// rejectByIssuer acts as if the member that issued an auth token had rejected it.
+func (f *fixture) rejectByIssuer(token *AuthToken) {
+	f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken)
+}
 
 func TestAwait_OneRequestForAll(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -98,6 +121,7 @@ func TestAwait_OneRequestForAll(t *testing.T) {
 		defer cancel()
 		_, err := f.logIn(impatient)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
+
 		var all sync.WaitGroup
 		for range 100 {
 			all.Go(func() {
@@ -108,6 +132,7 @@ func TestAwait_OneRequestForAll(t *testing.T) {
 			})
 		}
 		all.Wait()
+
 		require.EqualValues(t, 1, f.requests.Load())
 	})
 }
@@ -117,13 +142,16 @@ func TestAwait_OneRequestForAll(t *testing.T) {
 func TestAwait_DroppedLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
-		f.config.Timeout, f.config.TTL = 20*time.Second, 12*time.Second
+		f.config.Timeout = 20 * time.Second
+		f.config.TTL = 12 * time.Second
+
 		for _, backstop := range []time.Duration{10 * time.Second, 3 * time.Second} {
 			f.ignoreFirst = f.requests.Load() + 1
 			began := time.Now()
 			token, err := f.Await(t.Context())
 			require.NoError(t, err)
 			require.Equal(t, backstop+time.Second, time.Since(began))
+
 			f.discardIfCurrent(token)
 		}
 	})
@@ -135,11 +163,13 @@ func TestAwait_SlowLogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.ignoreFirst = 2
+
 		ctx, cancel := context.WithTimeout(t.Context(), startOverAfter-1)
 		defer cancel()
 		_, err := f.logIn(ctx)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.EqualValues(t, 2, f.requests.Load())
+
 		_, err = f.logIn(t.Context())
 		require.NoError(t, err)
 		require.EqualValues(t, 3, f.requests.Load())
@@ -165,11 +195,13 @@ func TestAwait_BacksOffIfThePasswordIsWrong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFixture(t)
 		f.err = rpctypes.ErrGRPCAuthFailed
-		for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
+		for start := time.Now(); time.Since(start) < time.Minute; {
 			_, err := f.logIn(t.Context())
 			require.ErrorIs(t, rpctypes.Error(err), rpctypes.ErrAuthFailed)
+			time.Sleep(10 * time.Millisecond)
 		}
 		require.Less(t, f.requests.Load(), int64(12))
+
 		f.err = nil
 		time.Sleep(maxBackoff)
 		_, err := f.logIn(t.Context())
@@ -185,10 +217,12 @@ func TestAwait_SuccessResetsTheBackoff(t *testing.T) {
 			f.err = rpctypes.ErrGRPCAuthFailed
 			_, err := f.logIn(t.Context())
 			require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+
 			f.err = nil
 			time.Sleep(minBackoff)
 			_, err = f.logIn(t.Context())
 			require.NoError(t, err)
+
 			time.Sleep(maxGrace)
 			f.reject()
 		}
@@ -198,16 +232,20 @@ func TestAwait_SuccessResetsTheBackoff(t *testing.T) {
 // A deadline that passes during a login is no sign of an outage, unless the login is overdue.
 func TestAwait_IsNotSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, began := newFixture(t), time.Now()
-		f.hung, f.ignoreFirst = true, 100
+		f := newFixture(t)
+		f.hung = true
+		f.ignoreFirst = 100
+		began := time.Now()
 		wait := func(d time.Duration) {
 			ctx, cancel := context.WithTimeout(t.Context(), d)
 			defer cancel()
 			_, err := f.Await(ctx)
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 		}
+
 		wait(225 * time.Millisecond)
 		require.False(t, f.config.Members.Unresponsive(began))
+
 		wait(50 * time.Millisecond)
 		require.True(t, f.config.Members.Unresponsive(began))
 	})
@@ -219,8 +257,10 @@ func TestCheck_ReplacesARejectedAuthToken(t *testing.T) {
 		for _, want := range []string{"token 1", "token 2", "token 3"} {
 			f.requireToken(t, want)
 			f.requireToken(t, want)
+
 			f.reject() // by a member that doesn't know the new auth token yet
 			f.requireToken(t, want)
+
 			time.Sleep(maxGrace)
 			f.reject()
 		}
@@ -233,11 +273,14 @@ func TestCheck_LateRejection(t *testing.T) {
 		f := newFixture(t)
 		f.requireToken(t, "token 1")
 		first := f.Known()
+
 		time.Sleep(maxGrace)
 		f.reject()
 		f.requireToken(t, "token 2")
+
 		time.Sleep(time.Minute)
-		require.True(t, failure.Classify(f.Check(first, nil, rpctypes.ErrGRPCInvalidAuthToken)).Transient)
+		err := f.Check(first, nil /* route */, rpctypes.ErrGRPCInvalidAuthToken)
+		require.True(t, failure.Classify(err).Transient)
 		f.requireToken(t, "token 2")
 	})
 }
@@ -253,9 +296,12 @@ func TestCheck_AuthenticationIsEnabled(t *testing.T) {
 				f.requireToken(t, "")
 				time.Sleep(maxGrace)
 			}
+
 			f.err = nil
 			began := time.Now()
-			require.True(t, failure.Classify(f.Check(f.Known(), nil, rejection)).Transient)
+			err := f.Check(f.Known(), nil /* route */, rejection)
+			require.True(t, failure.Classify(err).Transient)
+
 			f.requireToken(t, "token 2")
 			require.Equal(t, time.Second, time.Since(began))
 		})
@@ -268,8 +314,9 @@ func TestCheck_Denial(t *testing.T) {
 		f := newFixture(t)
 		f.requireToken(t, "token 1")
 		time.Sleep(maxGrace)
+
 		for _, used := range []*AuthToken{f.Known(), nil} {
-			err := f.Check(used, nil, rpctypes.ErrGRPCPermissionDenied)
+			err := f.Check(used, nil /* route */, rpctypes.ErrGRPCPermissionDenied)
 			require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
 			require.False(t, failure.Classify(err).Transient)
 		}
@@ -286,11 +333,15 @@ func TestCheck_RejectedByTheIssuer(t *testing.T) {
 		for range 8 {
 			token, err := f.Await(t.Context())
 			require.NoError(t, err)
-			for f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken); !f.NeedsLogin(); f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken) {
+
+			f.rejectByIssuer(token)
+			for !f.NeedsLogin() {
 				time.Sleep(minGrace)
+				f.rejectByIssuer(token)
 			}
 			kept = append(kept, time.Since(token.receivedAt)/time.Millisecond)
 		}
+
 		require.Equal(t, []time.Duration{50, 100, 200, 400, 800, 1000, 1000, 1000}, kept)
 	})
 }
@@ -313,8 +364,9 @@ func TestCheck_GracePeriodShrinksAgain(t *testing.T) {
 		for _, age := range []time.Duration{minGrace, 2 * minGrace, 2 * maxGrace, minGrace} {
 			token, err := f.Await(t.Context())
 			require.NoError(t, err)
+
 			time.Sleep(age)
-			f.Check(token, token.issuer, rpctypes.ErrGRPCInvalidAuthToken)
+			f.rejectByIssuer(token)
 			require.True(t, f.NeedsLogin(), "after %v", age)
 		}
 	})
@@ -385,16 +437,20 @@ func TestAttach_HidesTheAuthToken(t *testing.T) {
 func TestCheck_WithoutALogin(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := NewSession(Config{})
-		retried := func(err error) bool { return failure.Classify(s.Check(nil, nil, err)).Transient }
+		check := func(err error) error { return s.Check(nil /* auth token */, nil /* route */, err) }
+		retried := func(err error) bool { return failure.Classify(check(err)).Transient }
 		require.False(t, retried(rpctypes.ErrGRPCUserEmpty))
 
 		for range 2 * maxOldRevisions {
 			require.True(t, retried(rpctypes.ErrGRPCAuthOldRevision), "one role change hits many requests")
 		}
 
-		limits := map[error]int{rpctypes.ErrGRPCAuthOldRevision: maxOldRevisions, rpctypes.ErrGRPCInvalidAuthToken: maxInvalid}
+		limits := map[error]int{
+			rpctypes.ErrGRPCAuthOldRevision:  maxOldRevisions,
+			rpctypes.ErrGRPCInvalidAuthToken: maxInvalid,
+		}
 		for rejection, limit := range limits {
-			require.NoError(t, s.Check(nil, nil, nil))
+			require.NoError(t, check(nil)) // a success restarts the count
 			for range limit - 1 {
 				require.True(t, retried(rejection), rejection)
 				time.Sleep(time.Second)
