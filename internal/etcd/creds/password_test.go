@@ -16,17 +16,22 @@ import (
 func TestRotation_RepeatsAnUnansweredPassword(t *testing.T) {
 	r := &rotation{
 		get:     func(context.Context) (string, string, error) { return "user", "new", nil },
-		timeout: time.Minute, initial: login{"user", "old"},
+		timeout: time.Minute,
+		initial: login{user: "user", password: "old"},
 	}
-	// logIn answers the requests of one login in order, and returns their passwords.
-	logIn := func(answers ...error) (sent []string) {
-		r.intercept(t.Context(), "", &pb.AuthenticateRequest{Name: "user", Password: "old"}, nil, nil,
-			func(_ context.Context, _ string, req, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
-				sent = append(sent, req.(*pb.AuthenticateRequest).Password)
-				return answers[min(len(sent), len(answers))-1]
-			})
+
+	// logIn responds to the requests of one login in order, and returns their passwords.
+	logIn := func(responses ...error) (sent []string) {
+		invoke := func(_ context.Context, _ string, req, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
+			turn := min(len(sent), len(responses)-1) // the last response repeats
+			sent = append(sent, req.(*pb.AuthenticateRequest).Password)
+			return responses[turn]
+		}
+		req := &pb.AuthenticateRequest{Name: "user", Password: "old"}
+		r.intercept(t.Context(), "" /* method */, req, nil /* reply */, nil /* cc */, invoke)
 		return sent
 	}
+
 	require.Equal(t, []string{"old", "new"}, logIn(rpctypes.ErrGRPCAuthFailed, rpctypes.ErrGRPCTimeout))
 	require.Equal(t, []string{"new"}, logIn(rpctypes.ErrGRPCAuthFailed))
 	require.Equal(t, []string{"old"}, logIn(nil), "a rejected password is not kept")

@@ -31,34 +31,43 @@ func TestParse_Encodings(t *testing.T) {
 	original := issue(t)
 	want, err := original.parse()
 	require.NoError(t, err)
+
 	lineEnd := func(end string) func(string) string {
 		return func(text string) string { return strings.ReplaceAll(text, "\n", end) }
 	}
+	withBOM := func(text string) string { return "\ufeff" + text }
+	asUTF16 := func(text string) string {
+		units := utf16.Encode([]rune(withBOM(text)))
+		encoded, _ := binary.Append(nil, binary.LittleEndian, units)
+		return string(encoded)
+	}
+	asDER := func(text string) string {
+		block, _ := pem.Decode([]byte(text))
+		return string(block.Bytes)
+	}
+	firstHalf := func(text string) string { return text[:len(text)/2] }
+	encryptedKey := func(string) string {
+		return string(pem.EncodeToMemory(&pem.Block{Type: "ENCRYPTED PRIVATE KEY", Bytes: []byte("key")}))
+	}
+
 	for what, c := range map[string]struct {
 		save  func(text string) string
 		cause string
 	}{
 		"CRLF":              {save: lineEnd("\r\n")},
 		"CR":                {save: lineEnd("\r")},
-		"a byte order mark": {save: func(text string) string { return "\ufeff" + text }},
-		"UTF-16": {func(text string) string {
-			encoded, _ := binary.Append(nil, binary.LittleEndian, utf16.Encode([]rune("\ufeff"+text)))
-			return string(encoded)
-		}, "is encoded as UTF-16"},
-		"DER": {func(text string) string {
-			block, _ := pem.Decode([]byte(text))
-			return string(block.Bytes)
-		}, "is in a binary format such as DER"},
-		"indented":  {lineEnd("\n  "), "is not valid PEM"},
-		"one line":  {lineEnd(`\n`), "is not valid PEM"},
-		"truncated": {func(text string) string { return text[:len(text)/2] }, "is not valid PEM"},
-		"an encrypted key": {func(string) string {
-			return string(pem.EncodeToMemory(&pem.Block{Type: "ENCRYPTED PRIVATE KEY", Bytes: []byte("key")}))
-		}, "contains an encrypted key"},
+		"a byte order mark": {save: withBOM},
+		"UTF-16":            {save: asUTF16, cause: "is encoded as UTF-16"},
+		"DER":               {save: asDER, cause: "is in a binary format such as DER"},
+		"indented":          {save: lineEnd("\n  "), cause: "is not valid PEM"},
+		"one line":          {save: lineEnd(`\n`), cause: "is not valid PEM"},
+		"truncated":         {save: firstHalf, cause: "is not valid PEM"},
+		"an encrypted key":  {save: encryptedKey, cause: "contains an encrypted key"},
 	} {
 		for i, file := range original.pem {
 			saved := original
 			saved.pem[i].text = c.save(file.text)
+
 			got, err := saved.parse()
 			if c.cause != "" {
 				require.ErrorContains(t, err, file.path+" "+c.cause, what)
@@ -73,10 +82,12 @@ func TestParse_Encodings(t *testing.T) {
 
 // A byte order mark in the middle of a bundle doesn't hide the CA that follows it.
 func TestParse_ConcatenatedBundle(t *testing.T) {
-	plain, second := issue(t), issue(t).pem[0].text
+	plain := issue(t)
 	marked := plain
-	plain.pem[0].text += second
-	marked.pem[0].text += "\ufeff" + second
+	secondCA := issue(t).pem[0].text
+	plain.pem[0].text += secondCA
+	marked.pem[0].text += "\ufeff" + secondCA
+
 	want, err := plain.parse()
 	require.NoError(t, err)
 	got, err := marked.parse()

@@ -18,12 +18,14 @@ func TestObserve_AnotherClusterAfterATTL(t *testing.T) {
 		c := newChecker(t)
 		sent := c.Now()
 		require.NoError(t, c.ObserveQuorum(sent, &pb.ResponseHeader{ClusterId: 0xa, RaftTerm: 5, Revision: 100}))
+
 		time.Sleep(ttl + 1)
 		sent = c.Now()
 		require.NoError(t, c.ObserveQuorum(sent, &pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 2, Revision: 50}))
 		require.Len(t, c.lost, 1)
 		require.ErrorIs(t, c.lost[0], failure.ErrRolledBack)
 		require.ErrorContains(t, c.lost[0], "from cluster a to b")
+
 		sent = c.Now()
 		require.NoError(t, c.ObserveQuorum(sent, &pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 2, Revision: 51}))
 		require.NoError(t, c.Observe(&pb.ResponseHeader{ClusterId: 0xb, RaftTerm: 2}))
@@ -59,6 +61,7 @@ func TestSettle_AfterATTL(t *testing.T) {
 		time.Sleep(time.Second / 2)
 		respond(0xa)
 		respond(0xb)
+
 		for range 10 {
 			require.ErrorIs(t, c.Conflict(), failure.ErrTwoClusters)
 			time.Sleep(time.Second)
@@ -66,6 +69,7 @@ func TestSettle_AfterATTL(t *testing.T) {
 			respond(0xb)
 		}
 		require.ErrorIs(t, c.Conflict(), failure.ErrTwoClusters)
+
 		time.Sleep(time.Second)
 		c.Settle()
 		require.NoError(t, c.Conflict())
@@ -94,6 +98,7 @@ func TestSettle_SingleEndpointIsUnresponsive(t *testing.T) {
 		c := newChecker(t)
 		require.NoError(t, c.Observe(&pb.ResponseHeader{ClusterId: 0xa}))
 		require.ErrorIs(t, c.Observe(&pb.ResponseHeader{ClusterId: 0xb}), failure.ErrTwoClusters)
+
 		for range 2 * ttl / checkInterval {
 			time.Sleep(checkInterval)
 			c.Settle()

@@ -16,7 +16,14 @@ func TestObserve_RejectsADeposedLeader(t *testing.T) {
 	for _, c := range []struct {
 		term uint64
 		want error
-	}{{3, nil}, {3, nil}, {2, failure.ErrStaleLeader}, {5, nil}, {3, failure.ErrStaleLeader}, {5, nil}} {
+	}{
+		{3, nil},
+		{3, nil},
+		{2, failure.ErrStaleLeader},
+		{5, nil},
+		{3, failure.ErrStaleLeader},
+		{5, nil},
+	} {
 		require.Equal(t, c.want, checker.Observe(&pb.ResponseHeader{RaftTerm: c.term}))
 	}
 	require.Equal(t, failure.ErrStaleLeader, checker.Observe(nil))
@@ -34,7 +41,9 @@ func TestObserveQuorum_LowersTheTermOnlyAfterARestore(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			checker := Checker{history: history{term: c.current}}
-			require.NoError(t, checker.ObserveQuorum(Moment{checker: &checker, term: c.before}, &pb.ResponseHeader{RaftTerm: c.response}))
+			sent := Moment{checker: &checker, term: c.before}
+
+			require.NoError(t, checker.ObserveQuorum(sent, &pb.ResponseHeader{RaftTerm: c.response}))
 			require.Equal(t, c.want, checker.history.term)
 		})
 	}
@@ -58,6 +67,7 @@ func TestObserveQuorum_AcceptsResponsesOutOfOrder(t *testing.T) {
 	third, fourth := c.send(t), c.send(t)
 	c.send(t)(50)
 	require.Len(t, c.lost, 1)
+
 	third(51)   // shows the same rollback
 	fourth(102) // was committed before the rollback
 	c.send(t)(52)
@@ -71,6 +81,7 @@ func TestMoment_CommittedCountsUntilARollback(t *testing.T) {
 	m.Committed(90)
 	c.send(t)(99)
 	require.Len(t, c.lost, 1)
+
 	m.Committed(200)
 	c.send(t)(99)
 	require.Len(t, c.lost, 1)
@@ -82,6 +93,7 @@ func TestCheckHistory_OneRequestAtATime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newChecker(t)
 		c.Now().Committed(100)
+
 		for n := range 3 {
 			for range 10 {
 				c.Now().CheckHistory(&pb.ResponseHeader{Revision: 100})
@@ -89,6 +101,7 @@ func TestCheckHistory_OneRequestAtATime(t *testing.T) {
 				synctest.Wait()
 				require.EqualValues(t, n+1, c.commits.Load())
 			}
+
 			time.Sleep(historyCheckTimeout)
 			synctest.Wait()
 		}

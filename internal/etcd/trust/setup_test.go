@@ -34,14 +34,23 @@ func (unreachable) Watch(context.Context, ...grpc.CallOption) (pb.Watch_WatchCli
 func newChecker(t *testing.T) *testChecker {
 	tasks := new(syncutil.Group)
 	t.Cleanup(tasks.Wait)
+
 	members := member.NewSet(member.Config{
-		Life: t.Context(), Tasks: tasks, Endpoints: func() []string { return []string{"a"} },
-		Dial: func(string, bool) (member.Connection, error) { return member.Connection{Watch: unreachable{}}, nil },
+		Life:      t.Context(),
+		Tasks:     tasks,
+		Endpoints: func() []string { return []string{"a"} },
+		Dial: func(string, bool) (member.Connection, error) {
+			return member.Connection{Watch: unreachable{}}, nil
+		},
 	})
 	require.NoError(t, members.Start())
+
 	c := &testChecker{}
 	c.Checker = NewChecker(Config{
-		Life: t.Context(), Tasks: tasks, Members: members, TTL: ttl,
+		Life:       t.Context(),
+		Tasks:      tasks,
+		Members:    members,
+		TTL:        ttl,
 		OnDataLost: func(err error) { c.lost = append(c.lost, err) },
 		Commit: func(ctx context.Context) {
 			c.commits.Add(1)
