@@ -79,3 +79,35 @@ func TestGrown(t *testing.T) {
 		})
 	}
 }
+
+func TestStays(t *testing.T) {
+	a, b := &process{number: 1}, &process{number: 2}
+	enter := func(by *process, at instant, kind string, token int64) record {
+		return record{by: by, Kind: entered, From: at, To: at, Value: kind, Token: token}
+	}
+	leave := func(by *process, at instant, token int64) record {
+		return record{by: by, Kind: left, From: at, To: at, Token: token}
+	}
+	for what, test := range map[string]struct {
+		records []record
+		broken  string // "" if no rule is broken
+	}{
+		"one after the other":     {[]record{enter(a, 1, writing, 1), leave(a, 2, 1), enter(b, 3, writing, 2), leave(b, 4, 2)}, ""},
+		"two readers":             {[]record{enter(a, 1, reading, 1), leave(a, 4, 1), enter(b, 2, reading, 2), leave(b, 3, 2)}, ""},
+		"two stays in one hold":   {[]record{enter(a, 1, writing, 1), leave(a, 2, 1), enter(a, 3, writing, 1), leave(a, 4, 1)}, ""},
+		"two writers":             {[]record{enter(a, 1, writing, 1), leave(a, 4, 1), enter(b, 2, writing, 2), leave(b, 5, 2)}, "client 1 is writing with token 1, and client 2 is writing"},
+		"a writer and a reader":   {[]record{enter(a, 2, writing, 2), leave(a, 3, 2), enter(b, 1, reading, 1), leave(b, 5, 1)}, "client 2 is reading"},
+		"a token that is too low": {[]record{enter(a, 1, writing, 2), leave(a, 2, 2), enter(b, 3, writing, 1), leave(b, 4, 1)}, "there was token 2 before"},
+	} {
+		t.Run(what, func(t *testing.T) {
+			h := &history{}
+			h.checkStays("name", test.records)
+			if test.broken == "" {
+				require.Empty(t, h.broken)
+				return
+			}
+			require.Len(t, h.broken, 1)
+			require.Contains(t, h.broken[0], test.broken)
+		})
+	}
+}

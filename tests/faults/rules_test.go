@@ -1,83 +1,17 @@
 package faults
 
 import (
-	"context"
-	"fmt"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/anishathalye/porcupine"
-	"github.com/stretchr/testify/require"
-	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 const (
 	late  = 500 * time.Millisecond // how long after its deadline a call may return
 	woken = 3 * time.Second        // how long a client may wait for a free lock
 )
-
-// A change is a put or deletion of a lock's key in etcd.
-type change struct {
-	token int64
-	value string // "" if the key was deleted
-}
-
-// A history combines what the clients recorded with what happened in etcd.
-type history struct {
-	records []record
-	changes map[string][]change // by lock name, in revision order
-	faults  []fault
-	broken  []string // the violated guarantees
-}
-
-// check verifies the campaign's history, and fails the test for each violated guarantee.
-func (c *campaign) check() {
-	h := &history{changes: c.changes(), faults: c.faults}
-	for _, p := range c.all {
-		h.records = append(h.records, p.records...)
-	}
-	h.check()
-	counts := map[string]int{}
-	for _, r := range h.records {
-		counts[r.Kind]++
-		if r.Lost {
-			counts["lost"]++
-		}
-	}
-	c.t.Logf("%d processes: %v", len(c.all), counts)
-	require.Greater(c.t, counts[acquired], 100)
-	for _, b := range h.broken {
-		c.t.Error(b)
-	}
-}
-
-// changes reads the full history of every lock from etcd, which is never compacted in this test.
-func (c *campaign) changes() (changes map[string][]change) {
-	last, err := c.etcd.Put(c.t.Context(), prefix+"end", "end")
-	require.NoError(c.t, err)
-	etcdtest.EventuallyWithin(c.t, time.Minute, "etcd sends its history", func() bool {
-		changes = map[string][]change{}
-		ctx, cancel := context.WithCancel(c.t.Context())
-		defer cancel()
-		// Log in again, because a member may not recognize an old auth token.
-		for resp := range c.connect().Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithRev(1)) {
-			for _, e := range resp.Events {
-				if e.Kv.ModRevision == last.Header.Revision {
-					return true
-				}
-				if name := string(e.Kv.Key); !strings.Contains(name, "/.waiting/") {
-					changes[name] = append(changes[name], change{e.Kv.ModRevision, string(e.Kv.Value)})
-				}
-			}
-		}
-		return false
-	})
-	return changes
-}
 
 func (h *history) check() {
 	h.addStalls()
@@ -98,24 +32,6 @@ func (h *history) check() {
 		result := porcupine.CheckOperationsTimeout(modelOf(holds), operations(records, holds), time.Minute)
 		if result != porcupine.Ok {
 			h.fail("%s: the history is not linearizable: %s\n%s", name, result, describe(records, holds))
-		}
-	}
-}
-
-func (h *history) fail(format string, args ...any) {
-	h.broken = append(h.broken, fmt.Sprintf(format, args...))
-}
-
-const (
-	kill  = "client killed"
-	stall = "did not run" // a process pause that the client itself recorded
-)
-
-// addStalls adds the pauses that the clients recorded to the faults.
-func (h *history) addStalls() {
-	for _, r := range h.records {
-		if r.Kind == stalled {
-			h.faults = append(h.faults, fault{stall, r.by.slot, r.From, r.To})
 		}
 	}
 }
@@ -223,64 +139,50 @@ func (h *history) checkWaits(name string, records []record, holds []hold) {
 	}
 }
 
-// A step is an operation's input to the Porcupine model. The model's state counts how many times a
-// hold has begun or ended, so it is odd while the lock is held.
-type step struct {
-	kind   string
-	number int    // for begins and ended, the state that must precede the step
-	value  string // for read, the value that was returned
+// A stay is a critical section: a period in which a client certainly held a lock.
+type stay struct {
+	record // the entered record
+	until  instant
 }
 
-const begins = "begins"
-
-// modelOf returns the sequential model of a lock that has these holds, in this order.
-func modelOf(holds []hold) porcupine.Model {
-	return porcupine.Model{
-		Init: func() any { return 0 },
-		Step: func(state, input, _ any) (bool, any) {
-			at, s := state.(int), input.(step)
-			value := ""
-			if at%2 == 1 {
-				value = holds[at/2].value
-			}
-			switch s.kind {
-			case rejected:
-				return value != "", at
-			case read:
-				return value == s.value, at
-			}
-			return at == s.number, at + 1
-		},
+// checkStays checks that a writer's stay overlaps no other stay, and that consecutive writers have
+// increasing tokens. The holder of a partition counts as a writer. Stays within one acquisition may
+// have the same token.
+func (h *history) checkStays(name string, records []record) {
+	type hold struct {
+		by    *process
+		token int64
 	}
-}
-
-// operations converts a lock's holds, reads and rejections to Porcupine operations.
-func operations(records []record, holds []hold) (all []porcupine.Operation) {
-	add := func(client int, s step, from, to instant) {
-		all = append(all, porcupine.Operation{ClientId: client, Input: s, Call: int64(from), Return: int64(max(from, to))})
-	}
-	for i, at := range holds {
-		add(at.client, step{kind: begins, number: 2 * i}, at.began[0], at.began[1])
-		add(at.client, step{kind: ended, number: 2*i + 1}, at.over[0], at.over[1])
-	}
+	ends := map[hold]instant{}
 	for _, r := range records {
-		if r.Kind == rejected || r.Kind == read {
-			add(r.by.number, step{kind: r.Kind, value: r.Value}, r.From, r.To)
+		if r.Kind == left {
+			ends[hold{r.by, r.Token}] = r.From
 		}
 	}
-	return all
-}
-
-// describe formats a lock's holds and records for a failure message.
-func describe(records []record, holds []hold) string {
-	var text strings.Builder
-	for _, at := range holds {
-		fmt.Fprintf(&text, "in etcd: %+v\n", at)
-	}
-	slices.SortFunc(records, func(a, b record) int { return int(a.From - b.From) })
+	var stays []stay
 	for _, r := range records {
-		fmt.Fprintf(&text, "%v to %v: client %d %s, value %q, token %d, lost %t, error %q\n",
-			time.Duration(r.From), time.Duration(r.To), r.by.number, r.Kind, r.Value, r.Token, r.Lost, r.Err)
+		if r.Kind != entered {
+			continue
+		}
+		s := stay{r, h.heldUntil(r.by, r.To)}
+		if end, ok := ends[hold{r.by, r.Token}]; ok {
+			s.until = end
+		}
+		stays = append(stays, s)
 	}
-	return text.String()
+	slices.SortFunc(stays, func(a, b stay) int { return int(a.To - b.To) })
+	for i, s := range stays {
+		for _, next := range stays[i+1:] {
+			if next.To > s.until {
+				break
+			}
+			sameHold := next.by == s.by && next.Token == s.Token // Share ran the callback again
+			if !sameHold && (s.Value == writing || next.Value == writing) {
+				h.fail("%s: client %d is %s with token %d, and client %d is %s with token %d", name, s.by.number, s.Value, s.Token, next.by.number, next.Value, next.Token)
+			}
+		}
+		if i > 0 && s.Value == writing && stays[i-1].Value == writing && (s.Token < stays[i-1].Token || s.Token == stays[i-1].Token && s.by != stays[i-1].by) {
+			h.fail("%s: client %d writes with token %d, and there was token %d before", name, s.by.number, s.Token, stays[i-1].Token)
+		}
+	}
 }

@@ -1,0 +1,90 @@
+package faults
+
+import (
+	"encoding/json"
+	"io"
+	"os"
+	"os/exec"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// A process is the parent's view of a client process.
+type process struct {
+	number, slot int
+	cmd          *exec.Cmd
+	in           io.WriteCloser
+	started      chan struct{} // closed when the client has connected to etcd
+	idle         chan struct{} // closed when the client is idle
+	gone         chan struct{} // closed when the process has exited and records is complete
+	records      []record      // safe to read once gone is closed
+	killed       instant       // when the campaign killed the process, or 0
+}
+
+const (
+	// clientEnv is the environment variable that makes the test binary run as a client. Its value
+	// is a JSON config.
+	clientEnv = "LOCKER_TEST_CLIENT"
+
+	prefix = "faults/" // the prefix of all lock names
+)
+
+type config struct {
+	Seed      uint64
+	Number    int
+	Slot      int
+	Endpoints []string
+	Password  string
+	Measure   bool    // print measured records
+	Storm     instant // when the faults end; 0 if there are none
+}
+
+// spawn starts a client, and waits until it has connected.
+func (c *campaign) spawn(slot int) *process {
+	c.mu.Lock()
+	p := &process{number: len(c.all), slot: slot, started: make(chan struct{}), idle: make(chan struct{}), gone: make(chan struct{})}
+	c.all = append(c.all, p)
+	c.mu.Unlock()
+	cfg, err := json.Marshal(config{*seed, p.number, slot, c.networks[slot].Endpoints(), c.password, c.measure, c.storm})
+	require.NoError(c.t, err)
+	p.cmd = exec.Command(os.Args[0])
+	p.cmd.Env = append(os.Environ(), clientEnv+"="+string(cfg))
+	p.cmd.Stderr = os.Stderr
+	p.in, err = p.cmd.StdinPipe()
+	require.NoError(c.t, err)
+	out, err := p.cmd.StdoutPipe()
+	require.NoError(c.t, err)
+	require.NoError(c.t, p.cmd.Start())
+	c.t.Cleanup(func() {
+		p.cmd.Process.Kill()
+		<-p.gone
+	})
+	go func() {
+		defer close(p.gone)
+		defer p.cmd.Wait()
+		for lines := json.NewDecoder(out); ; {
+			r := record{by: p}
+			if lines.Decode(&r) != nil {
+				return // a killed process may have printed half a line
+			}
+			switch r.Kind {
+			case started:
+				close(p.started)
+			case idle:
+				close(p.idle)
+			}
+			p.records = append(p.records, r)
+		}
+	}()
+	etcdtest.ReceiveWithin(c.t, p.started, 2*time.Minute)
+	return p
+}
+
+func (p *process) kill() {
+	p.killed = now()
+	p.cmd.Process.Kill()
+	<-p.gone
+}
