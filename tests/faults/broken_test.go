@@ -10,18 +10,28 @@ import (
 // TestRules checks the rules themselves against handwritten histories of two clients that share a
 // lock. Times are in seconds.
 func TestRules(t *testing.T) {
-	at := func(seconds float64) instant { return instant(100*time.Second) + instant(seconds*float64(time.Second)) }
-	a, b := &process{number: 1, slot: 0}, &process{number: 2, slot: 1}
+	at := func(seconds float64) instant {
+		return instant(100*time.Second) + instant(seconds*float64(time.Second))
+	}
 	call := func(by *process, kind string, from, to float64, value string, token int64) record {
 		return record{by: by, Kind: kind, Name: "name", From: at(from), To: at(to), Value: value, Token: token}
 	}
-	with := func(r record, change func(*record)) record { change(&r); return r }
-	lost := func(r *record) { r.Lost, r.Err = true, "lost" }
+	with := func(r record, change func(*record)) record {
+		change(&r)
+		return r
+	}
+	lost := func(r *record) {
+		r.Lost = true
+		r.Err = "lost"
+	}
+
+	a := &process{number: 1, slot: 0}
+	b := &process{number: 2, slot: 1}
 	first := call(a, acquired, 0, 1, "a", 10)
 	released := call(a, ended, 2, 3, "", 10)
 	second := call(b, acquired, 1, 3, "b", 20)
-	changes := []change{{10, "a"}, {20, "b"}}
-	partitioned := []fault{{"partitioned", 0, at(1), at(7)}}
+	changes := []change{{token: 10, value: "a"}, {token: 20, value: "b"}}
+	partitioned := []fault{{what: "partitioned", slot: 0, from: at(1), to: at(7)}}
 	killed := call(&process{number: 3, slot: 0, killed: at(6)}, acquired, 0, 1, "a", 10)
 
 	for what, test := range map[string]struct {
@@ -49,14 +59,13 @@ func TestRules(t *testing.T) {
 		"a wait for a free lock":                {[]record{first, released, call(b, acquired, 1, 7, "b", 20)}, changes, nil, "waited for 4s"},
 	} {
 		t.Run(what, func(t *testing.T) {
-			h := &history{records: test.records, changes: map[string][]change{"name": test.changes}, faults: test.faults}
-			h.check()
-			if test.broken == "" {
-				require.Empty(t, h.broken)
-				return
+			h := &history{
+				records: test.records,
+				changes: map[string][]change{"name": test.changes},
+				faults:  test.faults,
 			}
-			require.Len(t, h.broken, 1)
-			require.Contains(t, h.broken[0], test.broken)
+			h.check()
+			requireBroken(t, h, test.broken)
 		})
 	}
 }
@@ -88,6 +97,7 @@ func TestStays(t *testing.T) {
 	leave := func(by *process, at instant, token int64) record {
 		return record{by: by, Kind: left, From: at, To: at, Token: token}
 	}
+
 	for what, test := range map[string]struct {
 		records []record
 		broken  string // "" if no rule is broken
@@ -102,12 +112,19 @@ func TestStays(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			h := &history{}
 			h.checkStays("name", test.records)
-			if test.broken == "" {
-				require.Empty(t, h.broken)
-				return
-			}
-			require.Len(t, h.broken, 1)
-			require.Contains(t, h.broken[0], test.broken)
+			requireBroken(t, h, test.broken)
 		})
 	}
+}
+
+// requireBroken requires that the history broke exactly one rule, whose message contains want, or
+// none if want is "".
+func requireBroken(t *testing.T, h *history, want string) {
+	t.Helper()
+	if want == "" {
+		require.Empty(t, h.broken)
+		return
+	}
+	require.Len(t, h.broken, 1)
+	require.Contains(t, h.broken[0], want)
 }

@@ -30,7 +30,9 @@ var (
 const (
 	ttl       = 5 * time.Second
 	timeout   = 5 * time.Second
-	processes = 4 // the number of concurrent clients
+	processes = 4      // the number of concurrent clients
+	members   = 3      // the size of the etcd cluster
+	user      = "root" // if authentication is enabled
 )
 
 func TestMain(m *testing.M) {
@@ -45,14 +47,14 @@ func TestMain(m *testing.M) {
 // A campaign is one test run: an etcd cluster, its clients, and the faults injected so far. Each
 // client runs in a numbered slot, and a killed client is replaced in the same slot.
 type campaign struct {
-	t        *testing.T
-	cluster  *etcdtest.Cluster
-	etcd     *clientv3.Client
-	password string             // "" if authentication is disabled
-	measure  bool               // the clients report their resource usage
-	storm    instant            // when the faults end; 0 if there are none
-	networks []etcdtest.Network // each slot's network path to etcd
-	clients  []*process         // each slot's current client; owned by the client-fault goroutine
+	t         *testing.T
+	cluster   *etcdtest.Cluster
+	etcd      *clientv3.Client
+	password  string             // "" if authentication is disabled
+	measure   bool               // the clients report their resource usage
+	faultsEnd instant            // 0 if there are no faults
+	networks  []etcdtest.Network // each slot's network path to etcd
+	clients   []*process         // each slot's current client; owned by the client-fault goroutine
 
 	mu     sync.Mutex // guards the fields below
 	all    []*process
@@ -69,21 +71,42 @@ type fault struct {
 // everyone is the slot of a fault that affects all clients.
 const everyone = -1
 
+// affects reports whether the fault hit the client in this slot. The slot everyone matches any
+// client.
+func (f fault) affects(slot int) bool {
+	return slot == everyone || f.slot == everyone || f.slot == slot
+}
+
+// lingering returns the fault as if it had ended later by d.
+func (f fault) lingering(d time.Duration) fault {
+	f.to = f.to.add(d)
+	return f
+}
+
+func (f fault) overlaps(from, to instant) bool { return f.from < to && f.to > from }
+
+// newCampaign starts a cluster and its clients. If measure is set, the clients report their
+// resource usage and expect no faults.
 func newCampaign(t *testing.T, measure bool) *campaign {
 	c := &campaign{t: t, measure: measure}
 	if !measure {
-		c.storm = now().add(*length)
+		c.faultsEnd = now().add(*length)
 	}
-	options := etcdtest.Options{
-		Members: 3, Partitions: true, Heartbeat: 50 * time.Millisecond, Election: 500 * time.Millisecond, Flags: []string{"--bcrypt-cost=4"},
-	}
-	c.cluster = etcdtest.New(t, options)
+
+	c.cluster = etcdtest.New(t, etcdtest.Options{
+		Members:    members,
+		Partitions: true,
+		Heartbeat:  50 * time.Millisecond,
+		Election:   500 * time.Millisecond,
+		Flags:      []string{"--bcrypt-cost=4"},
+	})
 	c.etcd = etcdtest.Connect(t, c.cluster.Endpoints())
 	if *seed%2 == 1 {
 		etcdtest.EnableAuth(t, c.etcd, nil)
 		c.password = etcdtest.PasswordOf(user)
 		c.etcd = c.connect()
 	}
+
 	for slot := range processes {
 		c.networks = append(c.networks, etcdtest.NewNetwork(t, c.cluster.Endpoints()))
 		c.clients = append(c.clients, c.spawn(slot))
@@ -94,24 +117,31 @@ func newCampaign(t *testing.T, measure bool) *campaign {
 // connect returns an etcd client with a fresh auth token.
 func (c *campaign) connect() *clientv3.Client {
 	etcd, err := clientv3.New(clientv3.Config{
-		Endpoints: c.cluster.Endpoints(), Username: user, Password: c.password, Logger: c.etcd.GetLogger(),
+		Endpoints: c.cluster.Endpoints(),
+		Username:  user,
+		Password:  c.password,
+		Logger:    c.etcd.GetLogger(),
 	})
 	require.NoError(c.t, err)
 	c.t.Cleanup(func() { etcd.Close() })
 	return etcd
 }
 
-const user = "root"
-
 func TestFaults(t *testing.T) {
-	c := newCampaign(t, false)
+	c := newCampaign(t, false /* measure */)
 	t.Logf("seed %d", *seed)
+
+	// Members and clients fail on independent schedules, so their faults can overlap.
 	var striking sync.WaitGroup
 	end := time.Now().Add(*length)
 	for lane, kinds := range [][]kind{c.memberFaults(), c.clientFaults()} {
-		striking.Go(func() { c.strike(rand.New(rand.NewPCG(*seed, uint64(lane))), kinds, end) })
+		striking.Go(func() {
+			random := rand.New(rand.NewPCG(*seed, uint64(lane)))
+			c.strike(random, kinds, end)
+		})
 	}
 	striking.Wait()
+
 	c.unseal()
 	c.checkShares()
 	c.finish()
@@ -121,13 +151,17 @@ func TestFaults(t *testing.T) {
 // finish tells the clients to stop working, and checks that they leave no keys, no watches and at
 // most one lease each. It then lets them exit, and checks that no leases remain.
 func (c *campaign) finish() {
+	const expiry = ttl + 3*time.Second // how long a killed client's lease may remain
+
+	// If a client has died, the write fails, and so does a check below.
 	for _, p := range c.clients {
-		p.in.Write([]byte("finish\n")) // if the client has died, its exit status is reported below
+		p.in.Write([]byte(finishCommand))
 	}
 	for _, p := range c.clients {
 		etcdtest.ReceiveWithin(c.t, p.idle, 3*ttl+timeout)
 	}
-	etcdtest.EventuallyWithin(c.t, ttl+3*time.Second, "no keys are left", func() bool {
+
+	etcdtest.EventuallyWithin(c.t, expiry, "no keys are left", func() bool {
 		resp, err := c.etcd.Get(c.t.Context(), prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 		return err == nil && resp.Count == 0
 	})
@@ -139,6 +173,7 @@ func (c *campaign) finish() {
 		watchers, err := etcdtest.Metric(c.t.Context(), "etcd_debugging_mvcc_watcher_total", c.cluster.Endpoints()...)
 		return err == nil && len(granted.Leases) <= processes && watchers == 0
 	})
+
 	for _, p := range c.clients {
 		p.in.Close()
 	}
@@ -146,7 +181,8 @@ func (c *campaign) finish() {
 		etcdtest.ReceiveWithin(c.t, p.gone, 2*timeout)
 		require.True(c.t, p.cmd.ProcessState.Success(), "client %d: %v", p.number, p.cmd.ProcessState)
 	}
-	etcdtest.EventuallyWithin(c.t, ttl+3*time.Second, "no leases are left", func() bool {
+
+	etcdtest.EventuallyWithin(c.t, expiry, "no leases are left", func() bool {
 		resp, err := c.etcd.Leases(c.t.Context())
 		return err == nil && len(resp.Leases) == 0
 	})
@@ -156,6 +192,7 @@ func (c *campaign) finish() {
 func (c *campaign) unseal() {
 	granted, err := c.etcd.Leases(c.t.Context())
 	require.NoError(c.t, err)
+
 	for _, l := range granted.Leases {
 		lease, err := c.etcd.TimeToLive(c.t.Context(), l.ID)
 		require.NoError(c.t, err)
@@ -175,12 +212,13 @@ func (c *campaign) checkShares() {
 		if err != nil || len(slots.Kvs) != partitions {
 			return false
 		}
-		each := map[string]int{}
+
+		heldBy := map[string]int{}
 		for _, kv := range slots.Kvs {
-			each[string(kv.Value)]++
+			heldBy[string(kv.Value)]++
 		}
 		for _, p := range c.clients {
-			if each[fmt.Sprint(p.number)] != partitions/processes {
+			if heldBy[fmt.Sprint(p.number)] != partitions/processes {
 				return false
 			}
 		}

@@ -20,12 +20,16 @@ const (
 // what the client is doing.
 var slack = map[string]int{heap: 1 << 10, goroutines: 16, files: 12}
 
+// startupSamples is how many samples a client takes before it reaches a steady state.
+const startupSamples = 2
+
 // Without faults, no call may fail, no lock may be lost, and the clients' resource usage must not
 // grow. Run with -for 1h to find slow leaks. Leaks in etcd are checked once the clients are idle.
 func TestGrowth(t *testing.T) {
-	c := newCampaign(t, true)
+	c := newCampaign(t, true /* measure */)
 	time.Sleep(*length)
 	c.finish()
+
 	c.check()
 	for _, p := range c.all {
 		var samples []map[string]int
@@ -34,22 +38,26 @@ func TestGrowth(t *testing.T) {
 				samples = append(samples, r.Metrics)
 			}
 		}
+
 		require.Greater(t, len(samples), 6)
-		t.Logf("at the start %v, at the end %v", samples[2], samples[len(samples)-2])
-		for _, grown := range grown(samples) {
-			t.Error(grown)
+		t.Logf("at the start %v, at the end %v", samples[startupSamples], samples[len(samples)-2])
+		for _, growth := range grown(samples) {
+			t.Error(growth)
 		}
 	}
 }
 
 // grown describes each metric whose median grew too much between the first and last third of the
-// samples. It skips the first two samples, which are taken during startup.
+// samples, not counting those taken during startup.
 func grown(samples []map[string]int) (all []string) {
-	steady := samples[2:]
+	steady := samples[startupSamples:]
 	third := len(steady) / 3
+
 	for metric := range steady[0] {
-		first, last := median(steady[:third], metric), median(steady[len(steady)-third:], metric)
-		if last > first+first/10+slack[metric] {
+		first := median(steady[:third], metric)
+		last := median(steady[len(steady)-third:], metric)
+		tolerance := first/10 + slack[metric]
+		if last > first+tolerance {
 			all = append(all, fmt.Sprintf("%s grew from %d to %d", metric, first, last))
 		}
 	}

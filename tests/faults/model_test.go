@@ -23,35 +23,43 @@ const begins = "begins"
 func modelOf(holds []hold) porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return 0 },
-		Step: func(state, input, _ any) (bool, any) {
-			at, s := state.(int), input.(step)
-			value := ""
-			if at%2 == 1 {
-				value = holds[at/2].value
+		Step: func(state, input, _ any) (legal bool, next any) {
+			count := state.(int)
+			holder := ""
+			if held := count%2 == 1; held {
+				holder = holds[count/2].value
 			}
-			switch s.kind {
+
+			switch s := input.(step); s.kind {
 			case rejected:
-				return value != "", at
+				return holder != "", count
 			case read:
-				return value == s.value, at
+				return holder == s.value, count
+			default: // holds begin and end in etcd's order
+				return count == s.number, count + 1
 			}
-			return at == s.number, at + 1
 		},
 	}
 }
 
 // operations converts a lock's holds, reads and rejections to Porcupine operations.
 func operations(records []record, holds []hold) (all []porcupine.Operation) {
-	add := func(client int, s step, from, to instant) {
-		all = append(all, porcupine.Operation{ClientId: client, Input: s, Call: int64(from), Return: int64(max(from, to))})
+	add := func(client int, s step, when bounds) {
+		all = append(all, porcupine.Operation{
+			ClientId: client,
+			Input:    s,
+			Call:     int64(when.earliest),
+			Return:   int64(max(when.earliest, when.latest)),
+		})
 	}
-	for i, at := range holds {
-		add(at.client, step{kind: begins, number: 2 * i}, at.began[0], at.began[1])
-		add(at.client, step{kind: ended, number: 2*i + 1}, at.over[0], at.over[1])
+
+	for i, held := range holds {
+		add(held.client, step{kind: begins, number: 2 * i}, held.began)
+		add(held.client, step{kind: ended, number: 2*i + 1}, held.ended)
 	}
 	for _, r := range records {
 		if r.Kind == rejected || r.Kind == read {
-			add(r.by.number, step{kind: r.Kind, value: r.Value}, r.From, r.To)
+			add(r.by.number, step{kind: r.Kind, value: r.Value}, bounds{earliest: r.From, latest: r.To})
 		}
 	}
 	return all
@@ -60,9 +68,10 @@ func operations(records []record, holds []hold) (all []porcupine.Operation) {
 // describe formats a lock's holds and records for a failure message.
 func describe(records []record, holds []hold) string {
 	var text strings.Builder
-	for _, at := range holds {
-		fmt.Fprintf(&text, "in etcd: %+v\n", at)
+	for _, held := range holds {
+		fmt.Fprintf(&text, "in etcd: %+v\n", held)
 	}
+
 	slices.SortFunc(records, func(a, b record) int { return int(a.From - b.From) })
 	for _, r := range records {
 		fmt.Fprintf(&text, "%v to %v: client %d %s, value %q, token %d, lost %t, error %q\n",

@@ -32,6 +32,14 @@ const (
 	prefix = "faults/" // the prefix of all lock names
 )
 
+// The commands that a client reads from its standard input.
+const (
+	finishCommand = "finish\n"                      // stop working
+	exitCommand   = "an exit that the test wants\n" // exit inside a Share callback
+	panicCommand  = "a panic that the test wants\n" // panic inside a Share callback
+)
+
+// A config is what the parent tells a new client.
 type config struct {
 	Seed      uint64
 	Number    int
@@ -39,17 +47,23 @@ type config struct {
 	Endpoints []string
 	Password  string
 	Measure   bool    // print measured records
-	Storm     instant // when the faults end; 0 if there are none
+	FaultsEnd instant // 0 if there are no faults
 }
 
 // spawn starts a client, and waits until it has connected.
 func (c *campaign) spawn(slot int) *process {
-	c.mu.Lock()
-	p := &process{number: len(c.all), slot: slot, started: make(chan struct{}), idle: make(chan struct{}), gone: make(chan struct{})}
-	c.all = append(c.all, p)
-	c.mu.Unlock()
-	cfg, err := json.Marshal(config{*seed, p.number, slot, c.networks[slot].Endpoints(), c.password, c.measure, c.storm})
+	p := c.newProcess(slot)
+	cfg, err := json.Marshal(config{
+		Seed:      *seed,
+		Number:    p.number,
+		Slot:      slot,
+		Endpoints: c.networks[slot].Endpoints(),
+		Password:  c.password,
+		Measure:   c.measure,
+		FaultsEnd: c.faultsEnd,
+	})
 	require.NoError(c.t, err)
+
 	p.cmd = exec.Command(os.Args[0])
 	p.cmd.Env = append(os.Environ(), clientEnv+"="+string(cfg))
 	p.cmd.Stderr = os.Stderr
@@ -57,30 +71,54 @@ func (c *campaign) spawn(slot int) *process {
 	require.NoError(c.t, err)
 	out, err := p.cmd.StdoutPipe()
 	require.NoError(c.t, err)
+
 	require.NoError(c.t, p.cmd.Start())
 	c.t.Cleanup(func() {
 		p.cmd.Process.Kill()
 		<-p.gone
 	})
-	go func() {
-		defer close(p.gone)
-		defer p.cmd.Wait()
-		for lines := json.NewDecoder(out); ; {
-			r := record{by: p}
-			if lines.Decode(&r) != nil {
-				return // a killed process may have printed half a line
-			}
-			switch r.Kind {
-			case started:
-				close(p.started)
-			case idle:
-				close(p.idle)
-			}
-			p.records = append(p.records, r)
-		}
-	}()
+	go p.collect(out)
+
 	etcdtest.ReceiveWithin(c.t, p.started, 2*time.Minute)
 	return p
+}
+
+// newProcess adds a process to the campaign, without starting it.
+func (c *campaign) newProcess(slot int) *process {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	p := &process{
+		number:  len(c.all),
+		slot:    slot,
+		started: make(chan struct{}),
+		idle:    make(chan struct{}),
+		gone:    make(chan struct{}),
+	}
+	c.all = append(c.all, p)
+	return p
+}
+
+// collect reads the records that the process prints, and waits for it to exit.
+func (p *process) collect(out io.Reader) {
+	defer close(p.gone)
+	defer p.cmd.Wait()
+
+	lines := json.NewDecoder(out)
+	for {
+		r := record{by: p}
+		if err := lines.Decode(&r); err != nil {
+			return // a killed process may have printed half a line
+		}
+
+		switch r.Kind {
+		case started:
+			close(p.started)
+		case idle:
+			close(p.idle)
+		}
+		p.records = append(p.records, r)
+	}
 }
 
 func (p *process) kill() {

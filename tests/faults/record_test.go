@@ -58,3 +58,22 @@ type record struct {
 
 	by *process // set by the parent
 }
+
+// boundsStay reports whether r is the beginning or the end of a critical section.
+func (r record) boundsStay() bool { return r.Kind == entered || r.Kind == left }
+
+// An acquisition identifies one time that a process got a given lock.
+type acquisition struct {
+	by    *process
+	token int64
+}
+
+func (r record) acquisition() acquisition { return acquisition{by: r.by, token: r.Token} }
+
+// errText returns the value of a record's Err field for err.
+func errText(err error) string {
+	if err == nil {
+		return ""
+	}
+	return err.Error()
+}

@@ -28,101 +28,118 @@ func (w *worker) share() {
 		<-w.stop
 		cancel()
 	}()
-	if storm := w.Storm.sub(now()); storm > 0 {
-		deploy, end := context.WithTimeout(ctx, storm)
-		w.shareOf(deploy, partitions-w.rand.IntN(6))
-		end()
+
+	if remaining := w.FaultsEnd.sub(now()); remaining > 0 {
+		deploy, endDeploy := context.WithTimeout(ctx, remaining)
+		unknownPartitions := w.rand.IntN(6)
+		w.shareOf(deploy, partitions-unknownPartitions)
+		endDeploy()
 	}
 	w.shareOf(ctx, partitions)
 }
 
-// shareOf calls Share with the partition count known, until the context is done. While faults are
-// being injected, the callback sometimes fails or releases its partition.
-func (w *worker) shareOf(ctx context.Context, known int) {
-	err := w.Share(ctx, shared, fmt.Sprint(w.config.Number), known, func(ctx context.Context, partition int, token int64) error {
-		r := rand.New(rand.NewPCG(w.Seed, uint64(token)))
-		work, cancel := context.WithCancelCause(ctx)
-		defer cancel(nil)
-		if end := upTo(r, 3*ttl); now().add(end) < w.Storm {
-			defer time.AfterFunc(end, func() { cancel(errWork) }).Stop()
-		}
-		go func() {
-			select {
-			case bug := <-w.bugs:
-				cancel(errors.New(bug))
-			case <-work.Done():
-			}
-		}()
-		hold := locker.ReportFromContext(ctx, shared)
-		w.stay(fmt.Sprint(shared, " ", partition), writing, hold, work.Done())
-		switch err := context.Cause(work); {
-		case ctx.Err() != nil, err == nil: // no longer held, so ctx is or will soon be done
-			return nil
-		case err != errWork && err.Error() == exits:
-			os.Exit(1)
-		case err != errWork:
-			panic(err)
-		case r.IntN(2) == 0:
-			hold.Unlock()
-		}
-		return errWork
-	})
+// shareOf calls Share with the given number of partitions, until the context is done.
+func (w *worker) shareOf(ctx context.Context, count int) {
+	err := w.Share(ctx, shared, fmt.Sprint(w.Number), count, w.workOn)
 	if ctx.Err() == nil {
 		panic(err)
 	}
 }
 
-var errWork = errors.New("the work has failed")
+// workOn is the Share callback. While faults are being injected, it sometimes fails, and then
+// releases its partition half of the time. It also exits or panics if the parent tells it to.
+func (w *worker) workOn(ctx context.Context, partition int, token int64) error {
+	random := rand.New(rand.NewPCG(w.Seed, uint64(token))) // callbacks run concurrently
+	work, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
 
-// The commands that make a client exit or panic inside its Share callback.
-const (
-	exits  = "an exit that the test wants\n"
-	panics = "a panic that the test wants\n"
-)
+	failAfter := upTo(random, 3*ttl)
+	if now().add(failAfter) < w.FaultsEnd {
+		failure := time.AfterFunc(failAfter, func() { cancel(errWork) })
+		defer failure.Stop()
+	}
+	go func() {
+		select {
+		case command := <-w.bugs:
+			cancel(errors.New(command))
+		case <-work.Done():
+		}
+	}()
+
+	report := locker.ReportFromContext(ctx, shared)
+	w.stay(fmt.Sprint(shared, " ", partition), writing, report, work.Done())
+
+	cause := context.Cause(work)
+	if ctx.Err() != nil || cause == nil {
+		return nil // no longer held, so ctx is or will soon be done
+	}
+	if cause != errWork { // a command from the parent
+		if cause.Error() == exitCommand {
+			os.Exit(1)
+		}
+		panic(cause)
+	}
+
+	if random.IntN(2) == 0 {
+		report.Unlock()
+	}
+	return errWork
+}
+
+var errWork = errors.New("the work has failed")
 
 // readAndWrite repeatedly acquires the read-write lock, as a writer one time in four.
 func (w *worker) readAndWrite() {
-	for {
-		select {
-		case <-w.stop:
-			return
-		case <-time.After(upTo(w.rand, 50*time.Millisecond)):
-		}
+	for w.rest(50 * time.Millisecond) {
 		ctx, cancel := context.WithTimeout(context.Background(), ttl)
-		lock, kind := w.ReadLock(rwName), reading
+		lock, mode := w.ReadLock(rwName), reading
 		if w.rand.IntN(4) == 0 {
-			lock, kind = w.WriteLock(rwName), writing
+			lock, mode = w.WriteLock(rwName), writing
 		}
-		r := lock.LockWait(ctx, "v")
+		report := lock.LockWait(ctx, "v")
 		cancel()
-		if r.Err == nil {
-			over, end := context.WithTimeout(context.Background(), upTo(w.rand, 100*time.Millisecond))
-			w.stay(rwName, kind, r, over.Done())
-			end()
-			r.Unlock() // the plain-lock workers already check Unlock's result
+		if report.Err != nil {
+			continue
 		}
+
+		term := upTo(w.rand, 100*time.Millisecond)
+		work, endWork := context.WithTimeout(context.Background(), term)
+		w.stay(rwName, mode, report, work.Done())
+		endWork()
+		report.Unlock() // the plain-lock workers already check Unlock's result
 	}
 }
 
 // stay simulates a critical section that lasts until end is closed or the lock is lost, and records
 // when it began and ended.
-func (w *worker) stay(name, kind string, r locker.Report, end <-chan struct{}) {
-	entry := record{Kind: entered, Name: name, Value: kind, Token: r.Token}
+func (w *worker) stay(name, mode string, report locker.Report, end <-chan struct{}) {
+	entry := record{Kind: entered, Name: name, Value: mode, Token: report.Token}
 	entry.From, entry.To = now(), now()
-	if !r.Held() { // the process may have been paused since the call returned
-		return
+	if !report.Held() {
+		return // the process may have been paused since the call returned
 	}
 	w.out.print(entry)
-	for last := entry.From; ; {
+
+	lastHeld := entry.From
+	for {
 		looked := now()
-		if !r.Held() {
-			w.out.print(record{Kind: left, Name: name, Token: r.Token, From: last, To: now(), Lost: true, Err: text(r.Cause())})
+		if !report.Held() {
+			w.out.print(record{
+				Kind:  left,
+				Name:  name,
+				Token: report.Token,
+				From:  lastHeld,
+				To:    now(),
+				Lost:  true,
+				Err:   errText(report.Cause()),
+			})
 			return
 		}
-		last = looked
+		lastHeld = looked
+
 		select {
 		case <-end:
-			w.out.print(record{Kind: left, Name: name, Token: r.Token, From: last, To: last})
+			w.out.print(record{Kind: left, Name: name, Token: report.Token, From: lastHeld, To: lastHeld})
 			return
 		case <-time.After(5 * time.Millisecond):
 		}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
@@ -15,7 +16,8 @@ import (
 type worker struct {
 	locker.Client
 	config
-	number int
+	index  int           // among the workers of its process
+	serial *atomic.Int64 // shared by those workers, to make names and values unique
 	rand   *rand.Rand
 	out    *output
 	stop   <-chan struct{} // closed when the worker must stop
@@ -43,10 +45,10 @@ const period = time.Minute
 
 // name returns the name of the lock that the worker should use next.
 func (w *worker) name() string {
-	lock := fmt.Sprint(w.number)
-	switch w.number {
+	lock := fmt.Sprint(w.index)
+	switch w.index {
 	case fresh:
-		return fmt.Sprintf("%sfresh/%d/%d", prefix, w.config.Number, w.out.values.Add(1))
+		return fmt.Sprintf("%sfresh/%d/%d", prefix, w.Number, w.serial.Add(1))
 	case keeper:
 		lock = fmt.Sprint("slot", w.Slot)
 	case neighbor:
@@ -55,109 +57,144 @@ func (w *worker) name() string {
 	return fmt.Sprintf("%s%d/%s", prefix, now()/instant(period), lock)
 }
 
+// value returns a value that is unique to one call.
+func (w *worker) value() string { return fmt.Sprint(w.Number, "/", w.serial.Add(1)) }
+
+// rest sleeps for a random time of less than most, and reports whether the worker should continue.
+func (w *worker) rest(most time.Duration) bool {
+	select {
+	case <-w.stop:
+		return false
+	case <-time.After(upTo(w.rand, most)):
+		return true
+	}
+}
+
+// work makes random calls on plain locks until the worker is stopped.
 func (w *worker) work() {
-	for {
-		select {
-		case <-w.stop:
-			return
-		case <-time.After(upTo(w.rand, 20*time.Millisecond)):
-		}
-		switch name := w.name(); w.rand.IntN(8) {
+	for w.rest(20 * time.Millisecond) {
+		name := w.name()
+		switch w.rand.IntN(8) {
 		case 0:
 			w.get(name)
 		case 1:
 			w.watch(name)
 		case 2, 3, 4:
-			value, from := w.value(), now()
-			w.acquired(name, value, from, from.add(timeout), w.Lock(name, value, nil))
+			w.lock(name)
 		default:
-			value, from, patience := w.value(), now(), upTo(w.rand, 2*ttl)
-			ctx, cancel := context.WithTimeout(context.Background(), patience)
-			r := w.LockWait(ctx, name, value, nil)
-			// If the deadline was short, the error may also be ErrNoAnswer, which is not a failure
-			// here.
-			if r.Err != nil && ctx.Err() != nil {
-				r.Err = ctx.Err()
-			}
-			w.acquired(name, value, from, from.add(patience), r)
-			cancel()
+			w.lockWait(name)
 		}
 	}
 }
-
-// value returns a value that is unique to one call.
-func (w *worker) value() string { return fmt.Sprint(w.config.Number, "/", w.out.values.Add(1)) }
 
 func (w *worker) get(name string) {
 	from := now()
 	value, err := w.Get(name)
+
 	r := record{Kind: read, Name: name, Value: value, From: from, To: now(), Limit: from.add(timeout)}
 	if err != nil && !errors.As(err, new(locker.LockNotFound)) {
-		r.Kind, r.Err = failed, err.Error()
+		r.Kind = failed
+		r.Err = err.Error()
 	}
 	w.out.print(r)
 }
 
+// watch runs Watch for a moment, and records how long it takes to stop.
 func (w *worker) watch(name string) {
-	values, quit, end := make(chan string), make(chan bool), time.After(upTo(w.rand, 200*time.Millisecond))
-	ended := make(chan error, 1)
-	go func() { ended <- w.Watch(name, values, quit) }()
+	values := make(chan string)
+	quit := make(chan bool)
+	timeUp := time.After(upTo(w.rand, 200*time.Millisecond))
+	returned := make(chan error, 1)
+	go func() { returned <- w.Watch(name, values, quit) }()
+
 	for {
 		select {
 		case <-values:
-		case <-end:
+		case <-timeUp:
 			from := now()
 			close(quit)
-			err := <-ended
-			w.out.print(record{Kind: watched, Name: name, From: from, To: now(), Limit: from, Err: text(err)})
+			err := <-returned
+			w.out.print(record{Kind: watched, Name: name, From: from, To: now(), Limit: from, Err: errText(err)})
 			return
 		}
 	}
 }
 
-func text(err error) string {
-	if err == nil {
-		return ""
-	}
-	return err.Error()
+func (w *worker) lock(name string) {
+	value := w.value()
+	from := now()
+	report := w.Lock(name, value, nil)
+	w.recordAndHold(name, value, from, from.add(timeout), report)
 }
 
-// acquired records the outcome of Lock or LockWait. If the call got the lock, the worker holds it
-// for a while and then releases it.
-func (w *worker) acquired(name, value string, from, limit instant, r locker.Report) {
-	result := record{Kind: acquired, Name: name, Value: value, Token: r.Token, From: from, To: now(), Limit: limit, Err: text(r.Err)}
+func (w *worker) lockWait(name string) {
+	value := w.value()
+	from := now()
+	patience := upTo(w.rand, 2*ttl)
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+
+	report := w.LockWait(ctx, name, value, nil)
+	if report.Err != nil && ctx.Err() != nil {
+		// If the deadline was short, the error may also be ErrNoAnswer, which is no failure here.
+		report.Err = ctx.Err()
+	}
+	w.recordAndHold(name, value, from, from.add(patience), report)
+}
+
+// recordAndHold records the outcome of Lock or LockWait, and holds the lock if the call got it.
+func (w *worker) recordAndHold(name, value string, from, limit instant, report locker.Report) {
+	result := record{
+		Name:  name,
+		Value: value,
+		Token: report.Token,
+		From:  from,
+		To:    now(),
+		Limit: limit,
+	}
 	switch {
-	case errors.Is(r.Err, context.DeadlineExceeded) && !errors.Is(r.Err, locker.ErrNoAnswer):
-		result.Kind, result.Err = gaveUp, ""
-	case r.Err != nil:
+	case errors.Is(report.Err, context.DeadlineExceeded) && !errors.Is(report.Err, locker.ErrNoAnswer):
+		result.Kind = gaveUp
+	case report.Err != nil:
 		result.Kind = failed
-	case r.Msg == locker.Fail:
+		result.Err = report.Err.Error()
+	case report.Msg == locker.Fail:
 		result.Kind = rejected
+	default:
+		result.Kind = acquired
 	}
 	w.out.print(result)
-	if result.Kind != acquired {
-		return
+
+	if result.Kind == acquired {
+		w.hold(name, report, from)
 	}
+}
+
+// hold keeps a lock for a random time and then releases it, unless the lock is lost first.
+func (w *worker) hold(name string, report locker.Report, callBegan instant) {
 	term := upTo(w.rand, 50*time.Millisecond)
-	if w.number == keeper {
+	if w.index == keeper {
 		term = ttl + upTo(w.rand, 3*ttl)
 	}
+	timeUp := time.After(term)
+
 	// Start from the beginning of the call, because the process may have been paused since then and
 	// already lost the lock.
-	last, end := from, time.After(term)
+	lastHeld := callBegan
 	for {
 		looked := now()
-		if !r.Held() {
-			w.lost(name, r, last)
+		if !report.Held() {
+			w.recordLoss(name, report, lastHeld)
 			return
 		}
-		last = looked
+		lastHeld = looked
+
 		select {
-		case <-end:
-			w.release(name, r, last)
+		case <-timeUp:
+			w.release(name, report, lastHeld)
 			return
 		case <-w.stop:
-			w.release(name, r, last)
+			w.release(name, report, lastHeld)
 			return
 		case <-time.After(2 * time.Millisecond):
 		}
@@ -167,34 +204,54 @@ func (w *worker) acquired(name, value string, from, limit instant, r locker.Repo
 // warning is the minimum notice that a holder gets of a loss before its key changes in etcd.
 const warning = 200 * time.Millisecond
 
-// lost records the loss of a lock. last is the last time that Held returned true, so the key must
-// have existed for at least [warning] after that.
-func (w *worker) lost(name string, r locker.Report, last instant) {
-	end := record{Kind: ended, Name: name, Token: r.Token, From: last.add(warning), Lost: true, Err: text(r.Cause())}
+// recordLoss records the loss of a lock. lastHeld is the last time that Held returned true, so the
+// key must have existed for at least [warning] after that.
+func (w *worker) recordLoss(name string, report locker.Report, lastHeld instant) {
+	end := record{
+		Kind:  ended,
+		Name:  name,
+		Token: report.Token,
+		From:  lastHeld.add(warning),
+		Lost:  true,
+		Err:   errText(report.Cause()),
+	}
+
 	select {
-	case <-r.Done:
+	case <-report.Done:
 	case <-time.After(time.Second):
 		panic("Done is still open after the lock was lost")
 	}
-	if !errors.Is(r.Cause(), locker.ErrLost) {
-		panic(r.Cause())
+	if !errors.Is(report.Cause(), locker.ErrLost) {
+		panic(report.Cause())
 	}
+
 	w.out.print(end)
 }
 
-func (w *worker) release(name string, r locker.Report, last instant) {
+func (w *worker) release(name string, report locker.Report, lastHeld instant) {
 	// The process may be killed after etcd has applied the release, but before Unlock returns.
-	w.out.print(record{Kind: unlocks, Name: name, Token: r.Token, From: last})
+	w.out.print(record{Kind: unlocks, Name: name, Token: report.Token, From: lastHeld})
+
 	from := now()
-	err := r.Unlock()
-	end := record{Kind: ended, Name: name, Token: r.Token, From: from, To: now(), Limit: from.add(timeout), Err: text(err)}
-	if r.Held() {
+	err := report.Unlock()
+	end := record{
+		Kind:  ended,
+		Name:  name,
+		Token: report.Token,
+		From:  from,
+		To:    now(),
+		Limit: from.add(timeout),
+		Err:   errText(err),
+	}
+	if report.Held() {
 		panic("Held returned true after Unlock")
 	}
-	// The lock was lost before or during the call. If it was during the call, etcd may have applied
-	// the release too.
+
 	if errors.Is(err, locker.ErrLost) {
-		end.From, end.Lost = min(from, last.add(warning)), true
+		// The lock was lost before or during the call. If it was during the call, etcd may have
+		// applied the release too.
+		end.From = min(from, lastHeld.add(warning))
+		end.Lost = true
 	}
 	w.out.print(end)
 }
