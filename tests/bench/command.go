@@ -15,18 +15,15 @@ import (
 // command compares `locker run -try` with `etcdctl lock`. Both run `true` under a free lock, with
 // the same endpoints.
 func command() {
-	rounds := 300
-	if *quick {
-		rounds = 10
-	}
+	rounds := fullOrQuick(300, 10)
 	ours := &program{name: "locker", args: []string{"run", "-try", "bench/command/locker", "--", "true"}}
 	theirs := &program{name: "etcdctl", args: []string{"lock", "bench/command/etcdctl", "--", "true"}}
 	check(alternate(ours, theirs, rounds))
 
 	header("median, ms", "`locker run -try`", "`etcdctl lock`", "ratio")
 	times := func(name string, a, b []float64) {
-		x, y := quantile(a, 0.5), quantile(b, 0.5)
-		row(name, fmt.Sprintf("%.1f", x), fmt.Sprintf("%.1f", y), fmt.Sprintf("%.2f", x/y))
+		x, y := median(a), median(b)
+		row(name, cell(x, 1), cell(y, 1), cell(x/y, 2))
 	}
 	times("wall time", ours.wall, theirs.wall)
 	times("CPU time", ours.cpu, theirs.cpu)
@@ -36,7 +33,7 @@ func command() {
 	fmt.Println()
 	header("median count per run", "`locker run -try`", "`etcdctl lock`")
 	counts := func(name string, a, b []float64) {
-		row(name, fmt.Sprint(quantile(a, 0.5)), fmt.Sprint(quantile(b, 0.5)))
+		row(name, fmt.Sprint(median(a)), fmt.Sprint(median(b)))
 	}
 	counts("Raft proposals", ours.proposals, theirs.proposals)
 	counts("leases left to expire", ours.leases, theirs.leases)
@@ -58,15 +55,22 @@ func alternate(ours, theirs *program, rounds int) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 	// locker is built in the root module, so that it gets the dependencies that its users get.
-	if err := errors.Join(build(dir, ours.name, "..", "./cmd/locker"), build(dir, theirs.name, ".", "go.etcd.io/etcd/etcdctl/v3")); err != nil {
+	err = errors.Join(
+		build(dir, ours.name, "..", "./cmd/locker"),
+		build(dir, theirs.name, ".", "go.etcd.io/etcd/etcdctl/v3"),
+	)
+	if err != nil {
 		return err
 	}
+
 	client, err := clientv3.New(etcd)
 	if err != nil {
 		return fmt.Errorf("connect to etcd: %w", err)
 	}
 	defer client.Close()
+
 	for range rounds {
 		if err := errors.Join(ours.run(dir, client), theirs.run(dir, client)); err != nil {
 			return err
@@ -91,21 +95,26 @@ func (p *program) run(dir string, client *clientv3.Client) error {
 	cmd := exec.Command(filepath.Join(dir, p.name), p.args...)
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "ETCDCTL_ENDPOINTS=" + strings.Join(etcd.Endpoints, ",")}
 	cmd.Stderr = os.Stderr
+
 	before, err := readCounters(client)
 	if err != nil {
 		return err
 	}
+
 	began := time.Now()
 	if err := cmd.Run(); err != nil {
 		return fmt.Errorf("run %s: %w", p.name, err)
 	}
 	took := time.Since(began)
+
 	after, err := readCounters(client)
 	if err != nil {
 		return err
 	}
-	p.wall = append(p.wall, took.Seconds()*1000)
-	p.cpu = append(p.cpu, (cmd.ProcessState.UserTime()+cmd.ProcessState.SystemTime()).Seconds()*1000)
+
+	cpu := cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
+	p.wall = append(p.wall, milliseconds(took))
+	p.cpu = append(p.cpu, milliseconds(cpu))
 	p.proposals = append(p.proposals, float64(after.raftIndex-before.raftIndex))
 	p.leases = append(p.leases, float64(after.leases-before.leases))
 	return nil
@@ -125,6 +134,7 @@ func readCounters(client *clientv3.Client) (c counters, err error) {
 		}
 		c.raftIndex = max(c.raftIndex, status.RaftIndex)
 	}
+
 	list, err := client.Leases(ctx)
 	if err != nil {
 		return c, fmt.Errorf("list the leases: %w", err)

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -22,41 +22,63 @@ import (
 type trouble struct {
 	name  string
 	hangs bool // a member never responds, so gRPC keepalives make a difference
-	begin func(c *etcdtest.Cluster, leader int) (stop func())
+	begin fault
 }
+
+// A fault affects a three-member cluster from when it is called until stop is.
+type fault func(c *etcdtest.Cluster, leader int) (stop func())
+
+// A selector picks the members that a fault affects.
+type selector func(leader int) (members []int)
+
+func allMembers(int) []int         { return []int{0, 1, 2} }
+func theLeader(leader int) []int   { return []int{leader} }
+func oneFollower(leader int) []int { return []int{(leader + 1) % 3} }
 
 var troubles = []trouble{
-	{"healthy", false, func(*etcdtest.Cluster, int) func() { return func() {} }},
-	{"members run 18% of the time", false, func(c *etcdtest.Cluster, _ int) func() { return throttle(c, 0.18, 0, 1, 2) }},
-	{"members run 15% of the time", false, func(c *etcdtest.Cluster, _ int) func() { return throttle(c, 0.15, 0, 1, 2) }},
-	{"members run 12% of the time", false, func(c *etcdtest.Cluster, _ int) func() { return throttle(c, 0.12, 0, 1, 2) }},
-	{"the leader runs 15% of the time", false, func(c *etcdtest.Cluster, leader int) func() { return throttle(c, 0.15, leader) }},
-	{"one follower runs 2% of the time", false, func(c *etcdtest.Cluster, leader int) func() { return throttle(c, 0.02, (leader+1)%3) }},
-	{"one follower frozen", true, func(c *etcdtest.Cluster, leader int) func() { return freeze(c, (leader+1)%3) }},
-	{"the leader frozen", true, func(c *etcdtest.Cluster, leader int) func() { return freeze(c, leader) }},
+	{name: "healthy", begin: noFault},
+	{name: "members run 18% of the time", begin: throttle(allMembers, 0.18)},
+	{name: "members run 15% of the time", begin: throttle(allMembers, 0.15)},
+	{name: "members run 12% of the time", begin: throttle(allMembers, 0.12)},
+	{name: "the leader runs 15% of the time", begin: throttle(theLeader, 0.15)},
+	{name: "one follower runs 2% of the time", begin: throttle(oneFollower, 0.02)},
+	{name: "one follower frozen", begin: freeze(oneFollower), hangs: true},
+	{name: "the leader frozen", begin: freeze(theLeader), hangs: true},
 }
 
-func freeze(c *etcdtest.Cluster, member int) (stop func()) {
-	check(c.Freeze(member))
-	return func() { check(c.Thaw(member)) }
+func noFault(*etcdtest.Cluster, int) (stop func()) { return func() {} }
+
+func freeze(pick selector) fault {
+	return func(c *etcdtest.Cluster, leader int) (stop func()) {
+		members := pick(leader)
+		check(c.Freeze(members...))
+		return func() { check(c.Thaw(members...)) }
+	}
 }
 
 // throttle lets members run for only a share of every 100 ms, as a container's CPU limit does.
-func throttle(c *etcdtest.Cluster, share float64, members ...int) (stop func()) {
+func throttle(pick selector, share float64) fault {
 	const period = 100 * time.Millisecond
-	running, cancel := context.WithCancel(ctx)
-	var throttling sync.WaitGroup
-	throttling.Go(func() {
-		for running.Err() == nil {
-			check(c.Freeze(members...))
-			time.Sleep(time.Duration((1 - share) * float64(period)))
-			check(c.Thaw(members...))
-			time.Sleep(time.Duration(share * float64(period)))
+	frozenFor := time.Duration((1 - share) * float64(period))
+	thawedFor := time.Duration(share * float64(period))
+
+	return func(c *etcdtest.Cluster, leader int) (stop func()) {
+		members := pick(leader)
+		running, cancel := context.WithCancel(ctx)
+		var throttling sync.WaitGroup
+		throttling.Go(func() {
+			for running.Err() == nil {
+				check(c.Freeze(members...))
+				time.Sleep(frozenFor)
+				check(c.Thaw(members...))
+				time.Sleep(thawedFor)
+			}
+		})
+
+		return func() {
+			cancel()
+			throttling.Wait()
 		}
-	})
-	return func() {
-		cancel()
-		throttling.Wait()
 	}
 }
 
@@ -68,13 +90,14 @@ type caller struct {
 
 func lockerCaller(config clientv3.Config) caller {
 	c := newLocker(config)
-	return caller{func(name string) error {
+	call := func(name string) error {
 		ran, err := c.TryDo(ctx, name, "bench", func(context.Context, int64) error { return nil })
 		if err == nil && !ran {
 			return errHeld
 		}
 		return err
-	}, c.Close}
+	}
+	return caller{call: call, close: c.Close}
 }
 
 // mutexCaller gives each request the same 5 s that locker does by default.
@@ -83,18 +106,20 @@ func mutexCaller(config clientv3.Config) caller {
 	check(err)
 	session, err := concurrency.NewSession(cli, concurrency.WithTTL(ttl))
 	check(err)
+
 	within := func(request func(context.Context) error) error {
-		ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
 		return request(ctx)
 	}
-	return caller{func(name string) error {
+	call := func(name string) error {
 		m := concurrency.NewMutex(session, name)
 		if err := within(m.TryLock); err != nil {
 			return err
 		}
 		return within(m.Unlock)
-	}, cli.Close}
+	}
+	return caller{call: call, close: cli.Close}
 }
 
 // withoutKeepalives is like mutexCaller, but turns gRPC keepalives off, which is clientv3's
@@ -107,71 +132,104 @@ func withoutKeepalives(config clientv3.Config) caller {
 // degraded compares locker with etcd's Mutex on a slow or failing cluster. Each client acquires and
 // releases a new lock about twice a second.
 func degraded() {
-	header("cluster", "client", "calls", "failed", "last failure, s", "median, ms", "p99, ms", "slowest, ms", "proposals per call", "RPCs per call")
+	header("cluster", "client", "calls", "failed", "last failure, s",
+		"median, ms", "p99, ms", "slowest, ms", "proposals per call", "RPCs per call")
 	for _, t := range troubles {
-		clients, length := 200, 15*time.Second
-		switch {
-		case *quick:
-			clients, length = 10, 500*time.Millisecond
-		case t.hangs: // gRPC keepalives take 13 s to drop a member
-			length *= 2
+		clients := fullOrQuick(200, 10)
+		length := fullOrQuick(15*time.Second, 500*time.Millisecond)
+		if t.hangs && !*quick {
+			length *= 2 // gRPC keepalives take 13 s to drop a member
 		}
+
 		measure := func(client string, connect func(clientv3.Config) caller) {
-			if regexp.MustCompile(*rows).MatchString(t.name + ", " + client) {
-				row(append([]string{t.name, client}, endure(t, connect, clients, length)...)...)
+			if selected(t.name + ", " + client) {
+				cells := endure(t, connect, clients, length)
+				row(append([]string{t.name, client}, cells...)...)
 			}
 		}
 		measure("locker", lockerCaller)
-		if measure("`Mutex`", mutexCaller); t.hangs {
+		measure("`Mutex`", mutexCaller)
+		if t.hangs {
 			measure("`Mutex`, no keepalives", withoutKeepalives)
 		}
 	}
 }
 
-// endure runs the clients against a new cluster whose members have one thread each, and returns the
-// cells of a row.
+// endure runs the clients against a new cluster that has the trouble, and returns the cells of a
+// row.
 func endure(t trouble, connect func(clientv3.Config) caller, clients int, length time.Duration) []string {
-	threads := os.Getenv("GOMAXPROCS")
-	check(os.Setenv("GOMAXPROCS", "1"))
-	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3, Etcd: strings.Fields(*server)})
-	check(errors.Join(err, os.Setenv("GOMAXPROCS", threads)))
+	cluster := startSingleThreaded()
 	defer func() { check(cluster.Close()) }()
-	config, callers := configOf(cluster), make([]caller, clients)
+	config := configOf(cluster)
 	leader, err := cluster.Leader() // not possible once authentication is enabled
 	check(err)
 	if *login {
 		config = enableAuth(config)
 	}
-	syncutil.For(clients, 8, func(i int) { callers[i] = connect(config) })
+
+	const maxConnecting = 8
+	callers := make([]caller, clients)
+	syncutil.For(clients, maxConnecting, func(i int) { callers[i] = connect(config) })
 	// An error only means that a lease is left behind, in a cluster that is about to be deleted.
 	defer syncutil.ForEach(callers, clients, func(c caller) { c.close() })
 
-	proposals, rpcs := load(cluster)
-	stop, start := t.begin(cluster, leader), time.Now()
-	var mu sync.Mutex // guards the variables below
-	var took []float64
-	var lastFailure time.Duration // when the last failed call returned
-	failed := 0
-	syncutil.For(clients, clients, func(i int) {
+	proposalsBefore, rpcsBefore := load(cluster)
+	stop := t.begin(cluster, leader)
+	results := callRepeatedly(callers, length)
+	stop()
+	proposalsAfter, rpcsAfter := load(cluster)
+
+	calls := len(results.took)
+	return []string{
+		fmt.Sprint(calls),
+		fmt.Sprint(results.failed),
+		cell(results.lastFailure.Seconds(), 0),
+		cell(median(results.took), 0),
+		cell(quantile(results.took, 0.99), 0),
+		cell(slices.Max(results.took), 0),
+		cell((proposalsAfter-proposalsBefore)/float64(calls), 2),
+		cell((rpcsAfter-rpcsBefore)/float64(calls), 2),
+	}
+}
+
+// startSingleThreaded starts a cluster whose members have one thread each.
+func startSingleThreaded() *etcdtest.Cluster {
+	threads := os.Getenv("GOMAXPROCS")
+	check(os.Setenv("GOMAXPROCS", "1")) // the members inherit it
+	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3, Etcd: strings.Fields(*server)})
+	restoreErr := os.Setenv("GOMAXPROCS", threads)
+	check(errors.Join(err, restoreErr))
+	return cluster
+}
+
+type callResults struct {
+	took        []float64 // in ms, including the calls that failed
+	failed      int
+	lastFailure time.Duration // when the last failed call returned
+}
+
+// callRepeatedly has each caller make calls for the given time, and at least one.
+func callRepeatedly(callers []caller, length time.Duration) callResults {
+	var mu sync.Mutex // guards results
+	var results callResults
+
+	start := time.Now()
+	syncutil.For(len(callers), len(callers), func(i int) {
 		for n := 0; n == 0 || time.Since(start) < length; n++ {
 			time.Sleep(rand.N(time.Second))
 			began := time.Now()
 			err := callers[i].call(fmt.Sprint("bench/degraded/", i, "/", n))
+
 			mu.Lock()
-			if took = append(took, time.Since(began).Seconds()*1000); err != nil {
-				failed, lastFailure = failed+1, time.Since(start)
+			results.took = append(results.took, milliseconds(time.Since(began)))
+			if err != nil {
+				results.failed++
+				results.lastFailure = time.Since(start)
 			}
 			mu.Unlock()
 		}
 	})
-	stop()
-	proposalsAfter, rpcsAfter := load(cluster)
-	calls := float64(len(took))
-	return []string{
-		fmt.Sprint(len(took)), fmt.Sprint(failed), fmt.Sprintf("%.0f", lastFailure.Seconds()),
-		fmt.Sprintf("%.0f", quantile(took, 0.5)), fmt.Sprintf("%.0f", quantile(took, 0.99)), fmt.Sprintf("%.0f", took[len(took)-1]),
-		fmt.Sprintf("%.2f", (proposalsAfter-proposals)/calls), fmt.Sprintf("%.2f", (rpcsAfter-rpcs)/calls),
-	}
+	return results
 }
 
 // enableAuth enables authentication, and returns config with the root user's credentials.
@@ -179,6 +237,7 @@ func enableAuth(config clientv3.Config) clientv3.Config {
 	cli, err := clientv3.New(config)
 	check(err)
 	defer cli.Close()
+
 	config.Username, config.Password = "root", etcdtest.PasswordOf("root")
 	_, err = cli.UserAdd(ctx, config.Username, config.Password)
 	check(err)
@@ -194,6 +253,7 @@ func load(c *etcdtest.Cluster) (proposals, rpcs float64) {
 	for _, endpoint := range c.Endpoints() {
 		metrics, err := etcdtest.Metrics(ctx, endpoint)
 		check(err)
+
 		proposals = max(proposals, metrics["etcd_server_proposals_committed_total"])
 		for series, n := range metrics {
 			if strings.HasPrefix(series, "grpc_server_started_total") {

@@ -11,38 +11,48 @@ import (
 // the two.
 func listing() {
 	const prefix = "bench/listing/"
-	n, rounds := 50_000, 15
-	if *quick {
-		n, rounds = 5_000, 3
-	}
+	n := fullOrQuick(50_000, 5_000)
+	rounds := fullOrQuick(15, 3)
+
 	holder, reader := newLocker(etcd), newLocker(etcd)
-	each(n, func(i int) { check(holder.Lock(fmt.Sprint(prefix, i), "web-1:4711", nil).Err) })
+	each(n, func(i int) {
+		report := holder.Lock(fmt.Sprint(prefix, i), "web-1:4711", nil)
+		check(report.Err)
+	})
 	plain, err := clientv3.New(etcd)
 	check(err)
-	timed := func(count func() int) float64 {
-		began := time.Now()
-		if found := count(); found != n {
-			check(fmt.Errorf("listed %d of %d locks", found, n))
-		}
-		return time.Since(began).Seconds() * 1000
+
+	listHolders := func() int {
+		list, err := reader.Holders(ctx, prefix)
+		check(err)
+		return len(list)
 	}
+	readRange := func() int {
+		resp, err := plain.Get(ctx, prefix, clientv3.WithPrefix())
+		check(err)
+		return len(resp.Kvs)
+	}
+
 	var ours, theirs []float64
 	for range rounds {
-		ours = append(ours, timed(func() int {
-			list, err := reader.Holders(ctx, prefix)
-			check(err)
-			return len(list)
-		}))
-		theirs = append(theirs, timed(func() int {
-			resp, err := plain.Get(ctx, prefix, clientv3.WithPrefix())
-			check(err)
-			return len(resp.Kvs)
-		}))
+		ours = append(ours, timeListing(listHolders, n))
+		theirs = append(theirs, timeListing(readRange, n))
 	}
+
+	ratio := median(ours) / median(theirs)
 	header("locks", "Holders, ms", "range read, ms", "ratio")
-	a, b := quantile(ours, 0.5), quantile(theirs, 0.5)
-	row(fmt.Sprint(n), fmt.Sprintf("%.0f", a), fmt.Sprintf("%.0f", b), fmt.Sprintf("%.1f", a/b))
+	row(fmt.Sprint(n), cell(median(ours), 0), cell(median(theirs), 0), cell(ratio, 1))
+
 	check(plain.Close())
 	check(reader.Close())
 	check(holder.Close())
+}
+
+// timeListing returns how many milliseconds list takes. It must find the given number of locks.
+func timeListing(list func() (found int), want int) float64 {
+	began := time.Now()
+	if found := list(); found != want {
+		check(fmt.Errorf("listed %d of %d locks", found, want))
+	}
+	return milliseconds(time.Since(began))
 }

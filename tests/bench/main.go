@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"regexp"
 	"runtime/pprof"
 	"slices"
 	"strings"
@@ -36,6 +37,27 @@ var (
 	profile = flag.String("cpuprofile", "", "write a CPU profile of the clients to this `file`")
 )
 
+// tables lists what the program prints, in order.
+var tables = []struct {
+	name  string
+	print func()
+}{
+	{"pairs", pairs},
+	{"contended", contended},
+	{"handover", handover},
+	{"readers", readers},
+	{"shares", shares},
+	{"listing", listing},
+	{"command", command},
+	{"heap", heap},
+	{"held", sizes(100_000, held)},
+	{"waits", sizes(10_000, waits)},
+	{"clients", sizes(300, waitingClients)},
+	{"followed", sizes(50_000, followed)},
+	{"replicas", sizes(16_384, replicas)},
+	{"degraded", degraded},
+}
+
 func main() {
 	flag.Parse()
 	if *profile != "" {
@@ -47,28 +69,35 @@ func main() {
 			check(f.Close())
 		}()
 	}
+
 	cluster, err := etcdtest.Start(ctx, etcdtest.Options{Members: 3})
 	check(err)
 	etcd = configOf(cluster)
-	for _, table := range []struct {
-		name  string
-		print func()
-	}{
-		{"pairs", pairs}, {"contended", contended}, {"handover", handover}, {"readers", readers}, {"shares", shares}, {"listing", listing}, {"command", command},
-		{"heap", heap}, {"held", sizes(100_000, held)}, {"waits", sizes(10_000, waits)}, {"clients", sizes(300, waitingClients)},
-		{"followed", sizes(50_000, followed)}, {"replicas", sizes(16_384, replicas)}, {"degraded", degraded},
-	} {
+
+	for _, table := range tables {
 		if *only == "" || *only == table.name {
 			fmt.Println()
 			table.print()
 		}
 	}
+
 	check(cluster.Close())
 }
 
+// fullOrQuick returns the value for a full run, or the one for -quick.
+func fullOrQuick[T any](full, short T) T {
+	if *quick {
+		return short
+	}
+	return full
+}
+
+// selected reports whether a case matches -rows.
+func selected(name string) bool { return regexp.MustCompile(*rows).MatchString(name) }
+
 // configOf returns locker's default configuration for a cluster. The baselines use it too.
 func configOf(c *etcdtest.Cluster) clientv3.Config {
-	return locker.Config(c.Endpoints(), 5*time.Second)
+	return locker.Config(c.Endpoints(), requestTimeout)
 }
 
 // check exits if err is non-nil. The cluster shuts down with the process.
@@ -86,7 +115,15 @@ func header(cells ...string) {
 
 func row(cells ...string) { fmt.Println("| " + strings.Join(cells, " | ") + " |") }
 
+// cell formats a result with the given number of decimal places.
+func cell(value float64, decimals int) string { return fmt.Sprintf("%.*f", decimals, value) }
+
+// quantile sorts the values, and returns the one that a share q of them precede.
 func quantile(values []float64, q float64) float64 {
 	slices.Sort(values)
 	return values[int(q*float64(len(values)))]
 }
+
+func median(values []float64) float64 { return quantile(values, 0.5) }
+
+func milliseconds(d time.Duration) float64 { return d.Seconds() * 1000 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"regexp"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -20,20 +19,25 @@ type workload struct {
 
 // pairs measures uncontended lock/unlock pairs in one client. Each goroutine uses a different lock.
 func pairs() {
-	header("cluster and goroutines", "client", "pairs per second", "locker's ratio", "client, µs", "etcd, µs", "group size")
+	header("cluster and goroutines", "client", "pairs per second", "locker's ratio",
+		"client, µs", "etcd, µs", "group size")
 	onClusters(func(cluster string, etcd clientv3.Config) {
-		for _, n := range []int{1, 16, 240} {
+		for _, n := range []int{1, 16, 240} { // 240 operations are two full batches
 			name := fmt.Sprint(cluster, ", ", n)
-			if !regexp.MustCompile(*rows).MatchString(name) {
+			if !selected(name) {
 				continue
 			}
-			all := []workload{separateLocks(lockUnlock, etcd, n)}
+
+			workloads := []workload{separateLocks(lockUnlock, etcd, n)}
 			if n == 1 {
-				all = append(all, separateLocks(bare, etcd, n))
-			} else { // 240 operations are two full batches
-				all = append(all, batches("full batches", etcd, n, true), batches("full batches, no reads", etcd, n, false))
+				workloads = append(workloads, separateLocks(bare, etcd, n))
+			} else {
+				workloads = append(workloads,
+					batches("full batches", etcd, n, true /* reads */),
+					batches("full batches, no reads", etcd, n, false /* reads */),
+				)
 			}
-			compare(name, etcd, all)
+			compare(name, etcd, workloads)
 		}
 	})
 }
@@ -44,21 +48,25 @@ func onClusters(f func(name string, etcd clientv3.Config)) {
 	check(err)
 	f("1 member", configOf(single))
 	check(single.Close())
+
 	f("3 members", etcd)
 }
 
 // separateLocks returns a workload in which each of n goroutines has its own lock.
 func separateLocks(w way, etcd clientv3.Config, n int) workload {
-	newLock, prefix := w.open(etcd), newName()
+	newLock := w.open(etcd)
+	prefix := newName()
 	locks := make([]lock, n)
 	for i := range locks {
 		locks[i] = newLock(fmt.Sprint(prefix, "/", i))
 	}
-	return workload{w.name, repeat(n, func(i int) int64 {
+
+	run := repeat(n, func(i int) int64 {
 		check(locks[i].acquire())
 		check(locks[i].release())
 		return 1
-	})}
+	})
+	return workload{name: w.name, run: run}
 }
 
 // repeat returns a function that calls f in a loop in each of n goroutines, and sums its results.
@@ -68,7 +76,8 @@ func repeat(n int, f func(goroutine int) int64) func(until time.Time) int64 {
 		var running sync.WaitGroup
 		for i := range n {
 			running.Go(func() {
-				for sum.Add(f(i)); time.Now().Before(until); {
+				sum.Add(f(i)) // at least once, even if the goroutine starts late
+				for time.Now().Before(until) {
 					sum.Add(f(i))
 				}
 			})
@@ -80,39 +89,60 @@ func repeat(n int, f func(goroutine int) int64) func(until time.Time) int64 {
 
 // compare runs the workloads in turn for several rounds, and prints the median of each column. The
 // ratio is the first workload's throughput divided by the row's, within the same round.
-func compare(name string, etcd clientv3.Config, all []workload) {
-	rounds, length := 9, time.Second
-	if *quick {
-		rounds, length = 1, 50*time.Millisecond
-	}
-	formats := []string{"%.0f", "%.2f", "%.0f", "%.0f", "%.1f"}
-	results := make([][5][]float64, len(all))
-	for round := range rounds {
-		for i, w := range all {
-			w.run(time.Now().Add(length / 4)) // warm-up
-			before, began := usageOf(etcd), time.Now()
-			pairs := float64(w.run(began.Add(length)))
-			rate, after := pairs/time.Since(began).Seconds(), usageOf(etcd)
-			first := rate
-			if i > 0 {
-				first = results[0][0][round]
-			}
-			for column, value := range []float64{
-				rate, first / rate, (after.client - before.client) / pairs, (after.server - before.server) / pairs,
-				2 * pairs / (after.proposals - before.proposals),
-			} {
-				results[i][column] = append(results[i][column], value)
-			}
+func compare(name string, etcd clientv3.Config, workloads []workload) {
+	rounds := fullOrQuick(9, 1)
+	length := fullOrQuick(time.Second, 50*time.Millisecond)
+
+	results := make([]samples, len(workloads))
+	for range rounds {
+		for i, w := range workloads {
+			results[i].measure(w, etcd, length)
 		}
 	}
-	for i, w := range all {
-		cells := []string{name, w.name}
-		for column, format := range formats {
-			cells = append(cells, fmt.Sprintf(format, quantile(results[i][column], 0.5)))
+
+	// Compute the ratios before median reorders the rates.
+	ratios := make([][]float64, len(workloads))
+	for i, s := range results {
+		for round, rate := range s.rate {
+			ratios[i] = append(ratios[i], results[0].rate[round]/rate)
 		}
-		row(cells...)
-		name = ""
 	}
+
+	for i, s := range results {
+		row(name, workloads[i].name,
+			cell(median(s.rate), 0),
+			cell(median(ratios[i]), 2),
+			cell(median(s.clientCPU), 0),
+			cell(median(s.serverCPU), 0),
+			cell(median(s.groupSize), 1),
+		)
+		name = "" // only the first row names the case
+	}
+}
+
+// samples are a workload's results, one for each round.
+type samples struct {
+	rate                 []float64 // pairs per second
+	clientCPU, serverCPU []float64 // µs per pair
+	groupSize            []float64 // operations per Raft proposal
+}
+
+// measure runs one round of a workload, and adds the results to s.
+func (s *samples) measure(w workload, etcd clientv3.Config, length time.Duration) {
+	warmUp := length / 4
+	w.run(time.Now().Add(warmUp))
+
+	before := usageOf(etcd)
+	began := time.Now()
+	pairs := float64(w.run(began.Add(length)))
+	took := time.Since(began)
+	after := usageOf(etcd)
+
+	operations := 2 * pairs
+	s.rate = append(s.rate, pairs/took.Seconds())
+	s.clientCPU = append(s.clientCPU, (after.client-before.client)/pairs)
+	s.serverCPU = append(s.serverCPU, (after.server-before.server)/pairs)
+	s.groupSize = append(s.groupSize, operations/(after.proposals-before.proposals))
 }
 
 // A usage is the CPU time that this process and all etcd members have used, in microseconds, and

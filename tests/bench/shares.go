@@ -22,32 +22,33 @@ func shares() {
 
 func sharesOf(partitions int) {
 	const replicas = 5
-	rounds := 3
-	if *quick {
-		rounds = 1
-	}
-	f := &fleet{name: fmt.Sprint("bench/shares/", partitions), partitions: partitions, working: map[*replica]int{}}
+	rounds := fullOrQuick(3, 1)
+
+	f := newFleet(fmt.Sprint("bench/shares/", partitions), partitions)
 	var all []*replica
 	for range replicas {
 		all = append(all, f.start())
 	}
 	f.await(replicas)
+
 	var joins, ends, crashes []float64 // in seconds
-	measure := func(seconds *[]float64, replicas int, change func()) {
+	measure := func(seconds *[]float64, replicasAfter int, change func()) {
 		began := time.Now()
 		change()
-		f.await(replicas)
+		f.await(replicasAfter)
 		*seconds = append(*seconds, time.Since(began).Seconds())
 	}
 	for range rounds {
 		measure(&joins, replicas+1, func() { all = append(all, f.start()) })
 		measure(&ends, replicas, func() { go all[0].end() })
 		measure(&crashes, replicas-1, func() { go all[1].crash() })
+
+		// Two replicas have gone and only one has joined.
 		all = append(all[2:], f.start())
 		f.await(replicas)
 	}
-	cell := func(seconds []float64) string { return fmt.Sprintf("%.2f", quantile(seconds, 0.5)) }
-	row(fmt.Sprint(partitions), cell(joins), cell(ends), cell(crashes))
+	row(fmt.Sprint(partitions), cell(median(joins), 2), cell(median(ends), 2), cell(median(crashes), 2))
+
 	for _, r := range all {
 		r.end()
 	}
@@ -62,21 +63,28 @@ type fleet struct {
 	working map[*replica]int // number of partitions per replica
 }
 
+func newFleet(name string, partitions int) *fleet {
+	return &fleet{name: name, partitions: partitions, working: map[*replica]int{}}
+}
+
+// A replica is a call to Share, with its own client and connection.
 type replica struct {
 	etcd   *clientv3.Client
 	client locker.Client
 	cancel context.CancelFunc
-	ended  chan struct{}
+	ended  chan struct{} // closed when Share has returned
 }
 
 func (f *fleet) start() *replica {
-	config := locker.Config(etcd.Endpoints, 5*time.Second)
+	config := locker.Config(etcd.Endpoints, requestTimeout)
 	config.Logger = etcd.Logger
 	cli, err := clientv3.New(config)
 	check(err)
+
 	r := &replica{etcd: cli, ended: make(chan struct{})}
 	r.client, err = locker.NewFromClient(ctx, cli, ttl)
 	check(err)
+
 	ctx, cancel := context.WithCancel(ctx)
 	r.cancel = cancel
 	go func() {
@@ -114,18 +122,26 @@ func (f *fleet) note(r *replica, more int) {
 	}
 }
 
-// await blocks until all partitions are evenly distributed over the given number of replicas.
+// await blocks until the fleet is balanced with the given number of replicas.
 func (f *fleet) await(replicas int) {
-	for ; ; time.Sleep(time.Millisecond) {
-		f.mu.Lock()
-		all, even := 0, len(f.working) == replicas
-		for _, n := range f.working {
-			all += n
-			even = even && (n == f.partitions/replicas || n == (f.partitions+replicas-1)/replicas)
-		}
-		f.mu.Unlock()
-		if even && all == f.partitions {
-			return
-		}
+	for !f.balanced(replicas) {
+		time.Sleep(time.Millisecond)
 	}
+}
+
+// balanced reports whether all partitions are evenly distributed over the given number of replicas.
+func (f *fleet) balanced(replicas int) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+
+	roundedDown := f.partitions / replicas
+	roundedUp := (f.partitions + replicas - 1) / replicas
+	total := 0
+	for _, n := range f.working {
+		if n != roundedDown && n != roundedUp {
+			return false
+		}
+		total += n
+	}
+	return len(f.working) == replicas && total == f.partitions
 }

@@ -25,29 +25,42 @@ func sizes(most int, measure func(name string, n int)) func() {
 	}
 }
 
-// costs runs f and prints its cost divided by n: the clients' requests and operations, and the CPU
-// time of this process and of all etcd members.
+// costs runs f and prints its cost divided by n. It asks for the clients before and after, because
+// f may add some.
 func costs(what string, n int, clients func() []locker.Client, f func()) {
-	sample := func() (f [4]float64) {
-		for _, c := range clients() {
-			s := c.Stats()
-			f[0] += float64(s.Requests)
-			f[1] += float64(s.Operations)
-		}
-		f[2] = float64(cpuTime().Microseconds())
-		seconds, err := etcdtest.Metric(ctx, "process_cpu_seconds_total", etcd.Endpoints...)
-		check(err)
-		f[3] = seconds * 1e6
-		return f
-	}
-	before, began := sample(), time.Now()
+	before := costSoFar(clients())
+	began := time.Now()
 	f()
-	took, after := time.Since(began), sample()
-	cells := []string{what, fmt.Sprint(n), fmt.Sprintf("%.2f", took.Seconds())}
-	for i := range after {
-		cells = append(cells, fmt.Sprintf("%.3f", (after[i]-before[i])/float64(n)))
+	took := time.Since(began)
+	after := costSoFar(clients())
+
+	perItem := func(total float64) string { return cell(total/float64(n), 3) }
+	row(what, fmt.Sprint(n), cell(took.Seconds(), 2),
+		perItem(after.requests-before.requests),
+		perItem(after.operations-before.operations),
+		perItem(after.clientCPU-before.clientCPU),
+		perItem(after.serverCPU-before.serverCPU),
+	)
+}
+
+// A cost is what some clients have sent, and the CPU time of this process and of all etcd members.
+type cost struct {
+	requests, operations float64
+	clientCPU, serverCPU float64 // in µs
+}
+
+func costSoFar(clients []locker.Client) (total cost) {
+	for _, c := range clients {
+		stats := c.Stats()
+		total.requests += float64(stats.Requests)
+		total.operations += float64(stats.Operations)
 	}
-	row(cells...)
+	total.clientCPU = float64(cpuTime().Microseconds())
+
+	seconds, err := etcdtest.Metric(ctx, "process_cpu_seconds_total", etcd.Endpoints...)
+	check(err)
+	total.serverCPU = seconds * 1e6
+	return total
 }
 
 // each calls f for every i from 0 to n-1, using up to 500 goroutines.
@@ -56,7 +69,11 @@ func each(n int, f func(i int)) {
 	var running sync.WaitGroup
 	for range min(n, 500) {
 		running.Go(func() {
-			for i := int(next.Add(1)) - 1; i < n; i = int(next.Add(1)) - 1 {
+			for {
+				i := int(next.Add(1)) - 1
+				if i >= n {
+					return
+				}
 				f(i)
 			}
 		})
@@ -66,13 +83,7 @@ func each(n int, f func(i int)) {
 
 // rest sleeps for a TTL (a second with -quick), during which the clients run their periodic checks
 // on the locks that they hold and watch.
-func rest() {
-	if *quick {
-		time.Sleep(time.Second)
-		return
-	}
-	time.Sleep(ttl * time.Second)
-}
+func rest() { time.Sleep(fullOrQuick(ttl*time.Second, time.Second)) }
 
 // until polls cond until it returns true.
 func until(cond func() bool) {
@@ -86,16 +97,15 @@ func held(name string, n int) {
 	c := newLocker(etcd)
 	clients := func() []locker.Client { return []locker.Client{c} }
 	reports := make([]locker.Report, n)
+
 	costs("acquire locks", n, clients, func() {
-		each(n, func(i int) {
-			reports[i] = c.Lock(fmt.Sprint(name, i), "bench", nil)
-			if !reports[i].Held() {
-				check(fmt.Errorf("not locked: %w", reports[i].Err))
-			}
-		})
+		each(n, func(i int) { reports[i] = mustLock(c, fmt.Sprint(name, i)) })
 	})
-	costs("hold locks for one TTL", n, clients, func() { rest() })
-	costs("release locks", n, clients, func() { each(n, func(i int) { check(reports[i].Unlock()) }) })
+	costs("hold locks for one TTL", n, clients, rest)
+	costs("release locks", n, clients, func() {
+		each(n, func(i int) { check(reports[i].Unlock()) })
+	})
+
 	check(c.Close())
 }
 
@@ -105,6 +115,7 @@ func waits(name string, n int) { takeTurns(name, n, 10) }
 // waitingClients measures n clients that wait for the same lock, and acquire it once each.
 func waitingClients(name string, n int) { takeTurns(name, n, n) }
 
+// takeTurns measures n goroutines that wait for the same lock, with one client for each process.
 func takeTurns(name string, n, processes int) {
 	var all []locker.Client
 	for range processes {
@@ -113,32 +124,40 @@ func takeTurns(name string, n, processes int) {
 	clients := func() []locker.Client { return all }
 	first := all[0].Lock(name, "bench", nil)
 	check(first.Err)
-	var running sync.WaitGroup
+
 	var turns atomic.Int64
+	countTurn := func(context.Context, int64) error {
+		turns.Add(1)
+		return nil
+	}
+	allWaiting := func() bool {
+		var waiting, queued int
+		for _, c := range all {
+			waiting += c.Stats().Waiting
+			queued += c.Stats().Queued
+		}
+		return waiting == n && queued == len(all)-1 // the holder's client isn't queued
+	}
+
+	var running sync.WaitGroup
 	ctx, cancel := context.WithCancel(ctx)
 	costs("start waiting", n, clients, func() {
 		for i := range n {
-			running.Go(func() {
-				all[i%len(all)].Do(ctx, name, "bench", func(context.Context, int64) error { turns.Add(1); return nil })
-			})
+			running.Go(func() { all[i%len(all)].Do(ctx, name, "bench", countTurn) })
 		}
-		until(func() bool {
-			waiting, queued := 0, 0
-			for _, c := range all {
-				waiting, queued = waiting+c.Stats().Waiting, queued+c.Stats().Queued
-			}
-			return waiting == n && queued == len(all)-1
-		})
+		until(allWaiting)
 	})
-	some := min(n, 500)
-	costs("get the lock", some, clients, func() {
+
+	measuredTurns := min(n, 500)
+	costs("get the lock", measuredTurns, clients, func() {
 		check(first.Unlock())
-		until(func() bool { return turns.Load() >= int64(some) })
+		until(func() bool { return turns.Load() >= int64(measuredTurns) })
 	})
 	costs("give up", n, clients, func() {
 		cancel()
 		running.Wait()
 	})
+
 	for _, c := range all {
 		check(c.Close())
 	}
@@ -149,32 +168,39 @@ func followed(name string, n int) {
 	c, other := newLocker(etcd), newLocker(etcd)
 	clients := func() []locker.Client { return []locker.Client{c} }
 	ctx, cancel := context.WithCancel(ctx)
+
+	var reported, reportedHeld atomic.Int64 // numbers of locks
+	follow := func(lock string) {
+		var known, held bool // a holder can be reported twice after an unacknowledged request
+		c.Follow(ctx, lock, func(h locker.Holder) error {
+			if !known {
+				known = true
+				reported.Add(1)
+			}
+			if !held && h.Token > 0 {
+				held = true
+				reportedHeld.Add(1)
+			}
+			return nil
+		})
+	}
+
 	var running sync.WaitGroup
-	var shown, taken atomic.Int64 // locks reported at least once, and those reported as held
 	costs("start following", n, clients, func() {
 		for i := range n {
-			running.Go(func() {
-				known, held := false, false // a holder can be reported twice after an unacknowledged request
-				c.Follow(ctx, fmt.Sprint(name, i), func(h locker.Holder) error {
-					if !known {
-						known = true
-						shown.Add(1)
-					}
-					if !held && h.Token > 0 {
-						held = true
-						taken.Add(1)
-					}
-					return nil
-				})
-			})
+			running.Go(func() { follow(fmt.Sprint(name, i)) })
 		}
-		until(func() bool { return shown.Load() == int64(n) })
+		until(func() bool { return reported.Load() == int64(n) })
 	})
-	costs("follow for one TTL", n, clients, func() { rest() })
+	costs("follow for one TTL", n, clients, rest)
 	costs("see a new holder", n, clients, func() {
-		each(n, func(i int) { check(other.Lock(fmt.Sprint(name, i), "bench", nil).Err) })
-		until(func() bool { return taken.Load() == int64(n) })
+		each(n, func(i int) {
+			report := callLock(other, fmt.Sprint(name, i))
+			check(report.Err)
+		})
+		until(func() bool { return reportedHeld.Load() == int64(n) })
 	})
+
 	cancel()
 	running.Wait()
 	check(c.Close())
@@ -183,7 +209,8 @@ func followed(name string, n int) {
 
 // replicas measures a fleet that shares n partitions.
 func replicas(name string, n int) {
-	f := &fleet{name: name, partitions: n, working: map[*replica]int{}}
+	const size = 20
+	f := newFleet(name, n)
 	var all []*replica
 	clients := func() (clients []locker.Client) {
 		for _, r := range all {
@@ -191,20 +218,22 @@ func replicas(name string, n int) {
 		}
 		return clients
 	}
-	for range 20 {
+	for range size {
 		all = append(all, f.start())
 	}
-	costs("share partitions among 20 replicas", n, clients, func() { f.await(20) })
+
+	costs(fmt.Sprintf("share partitions among %d replicas", size), n, clients, func() { f.await(size) })
 	costs("a replica starts", n, clients, func() {
 		all = append(all, f.start())
-		f.await(21)
+		f.await(size + 1)
 	})
 	costs("a replica shuts down", n, clients, func() {
-		go all[20].end()
-		f.await(20)
+		go all[size].end()
+		f.await(size)
 	})
-	costs("partitions idle for one TTL", n, clients, func() { rest() })
-	for _, r := range all[:20] {
+	costs("partitions idle for one TTL", n, clients, rest)
+
+	for _, r := range all[:size] {
 		r.end()
 	}
 }

@@ -3,14 +3,29 @@ package main
 import (
 	"cmp"
 	"errors"
+	"fmt"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
 )
 
-// ttl is the TTL of the locker clients, in seconds.
-const ttl = 15
+// The clients' settings.
+const (
+	ttl            = 15              // in seconds
+	longTTL        = 3600            // in seconds; for a lease that needs no renewal during the benchmark
+	requestTimeout = 5 * time.Second // locker's default
+)
+
+// namesUsed counts the calls to newName, which only the main goroutine makes.
+var namesUsed int
+
+// newName returns a key or prefix that no other workload or relay uses.
+func newName() string {
+	namesUsed++
+	return fmt.Sprint("bench/handover/", namesUsed)
+}
 
 // A lock must be used by only one goroutine.
 type lock struct{ acquire, release func() error }
@@ -34,6 +49,15 @@ func callLockWait(c locker.Client, name string) locker.Report {
 	return c.LockWait(ctx, name, "bench", nil)
 }
 
+// mustLock acquires a lock that must be free.
+func mustLock(c locker.Client, name string) locker.Report {
+	report := callLock(c, name)
+	if !report.Held() {
+		check(fmt.Errorf("not locked: %w", report.Err))
+	}
+	return report
+}
+
 var errHeld = errors.New("an uncontended lock was already held")
 
 func newLocker(etcd clientv3.Config) locker.Client {
@@ -42,19 +66,21 @@ func newLocker(etcd clientv3.Config) locker.Client {
 	return c
 }
 
-func openLocker(acquire func(locker.Client, string) locker.Report) func(clientv3.Config) func(string) lock {
+// openLocker returns the open function of a way that acquires its locks with the given call.
+func openLocker(call func(locker.Client, string) locker.Report) func(clientv3.Config) func(string) lock {
 	return func(etcd clientv3.Config) func(string) lock {
 		c := newLocker(etcd)
 		return func(name string) lock {
-			var r locker.Report
+			var report locker.Report
 			return lock{
-				func() error {
-					if r = acquire(c, name); r.Msg != locker.Success {
-						return cmp.Or(r.Err, errHeld)
+				acquire: func() error {
+					report = call(c, name)
+					if report.Msg != locker.Success {
+						return cmp.Or(report.Err, errHeld)
 					}
 					return nil
 				},
-				func() error { return r.Unlock() },
+				release: func() error { return report.Unlock() },
 			}
 		}
 	}
@@ -71,17 +97,21 @@ func openBare(etcd clientv3.Config) func(string) lock {
 			if err != nil {
 				return err
 			}
-			if token = resp.Header.Revision; !resp.Succeeded {
+			token = resp.Header.Revision
+			if !resp.Succeeded {
 				return errHeld
 			}
 			return nil
 		}
+
 		return lock{
-			func() error {
-				return commit(clientv3.Compare(clientv3.CreateRevision(name), "=", 0), clientv3.OpPut(name, "bench", clientv3.WithLease(lease)))
+			acquire: func() error {
+				absent := clientv3.Compare(clientv3.CreateRevision(name), "=", 0)
+				return commit(absent, clientv3.OpPut(name, "bench", clientv3.WithLease(lease)))
 			},
-			func() error {
-				return commit(clientv3.Compare(clientv3.ModRevision(name), "=", token), clientv3.OpDelete(name))
+			release: func() error {
+				unchanged := clientv3.Compare(clientv3.ModRevision(name), "=", token)
+				return commit(unchanged, clientv3.OpDelete(name))
 			},
 		}
 	}
@@ -91,7 +121,7 @@ func openBare(etcd clientv3.Config) func(string) lock {
 func connect(etcd clientv3.Config) (*clientv3.Client, clientv3.LeaseID) {
 	cli, err := clientv3.New(etcd)
 	check(err)
-	lease, err := cli.Grant(ctx, 3600)
+	lease, err := cli.Grant(ctx, longTTL)
 	check(err)
 	return cli, lease.ID
 }
