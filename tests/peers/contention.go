@@ -18,21 +18,30 @@ var errTwoHolders = errors.New("two clients held the lock at the same time")
 func handoff(ctx context.Context, peers []peer) error {
 	// The waits are spread evenly over a whole multiple of each fixed retry interval, so releases
 	// fall on every phase of a polling client's cycle. All peers get the same waits.
-	const minWait, spread = 100 * time.Millisecond, redislockRetry
+	const (
+		minWait = 100 * time.Millisecond
+		spread  = redislockRetry
+	)
 	rounds := fullOrQuick(40, 2)
 	step := spread / time.Duration(rounds)
-	waits := []time.Duration{minWait} // for the warm-up
+	waits := []time.Duration{warmUpRound: minWait}
 	for _, i := range rand.Perm(rounds) {
-		waits = append(waits, minWait+time.Duration(i)*step+rand.N(step))
+		phase := time.Duration(i)*step + rand.N(step)
+		waits = append(waits, minWait+phase)
 	}
-	samples, err := interleave(ctx, peers, 2, rounds, func(p peer, cs []*client, round int) (float64, error) {
+
+	sample := func(p peer, clients []*client, round int) (float64, error) {
 		name := p.key("handoff")
-		took, err := handOff(ctx, cs[round%2].newLock(name), cs[1-round%2].newLock(name), waits[round])
+		holder := clients[round%2].newLock(name)
+		waiter := clients[1-round%2].newLock(name)
+		took, err := handOff(ctx, holder, waiter, waits[round])
 		return took.Seconds() * 1000, err
-	})
+	}
+	samples, err := interleave(ctx, peers, 2 /* clients */, rounds, sample)
 	if err != nil {
 		return fmt.Errorf("handoff: %w", err)
 	}
+
 	t := table{
 		title: "Handoff latency, in milliseconds (lower is better)",
 		note: fmt.Sprintf("From the start of a release until another client, which has waited for %v to %v, holds the lock. %d handoffs.",
@@ -51,6 +60,7 @@ func handOff(ctx context.Context, holder, waiter lock, wait time.Duration) (time
 	if err := holder.acquire(ctx); err != nil {
 		return 0, fmt.Errorf("acquire: %w", err)
 	}
+
 	var released, acquired time.Time
 	g.Go(func() error {
 		time.Sleep(wait)
@@ -67,6 +77,7 @@ func handOff(ctx context.Context, holder, waiter lock, wait time.Duration) (time
 	if err := g.Wait(); err != nil {
 		return 0, err
 	}
+
 	if acquired.Before(released) {
 		return 0, errTwoHolders
 	}
@@ -76,10 +87,15 @@ func handOff(ctx context.Context, holder, waiter lock, wait time.Duration) (time
 // contention measures fairness and throughput while several clients compete for one lock. The two
 // belong together, because an unfair lock gains throughput by letting its last holder back in.
 func contention(ctx context.Context, peers []peer) error {
-	const clients, hold = 8, 10 * time.Millisecond
-	rounds, length := fullOrQuick(3, 1), fullOrQuick(1500*time.Millisecond, 200*time.Millisecond)
+	const (
+		clients = 8
+		hold    = 10 * time.Millisecond
+	)
+	rounds := fullOrQuick(3, 1)
+	length := fullOrQuick(1500*time.Millisecond, 200*time.Millisecond)
+
 	samples, err := interleave(ctx, peers, clients, rounds, func(p peer, cs []*client, round int) (contest, error) {
-		if round == 0 {
+		if round == warmUpRound {
 			return compete(ctx, cs, p.key("contention"), hold, hold)
 		}
 		return compete(ctx, cs, p.key("contention"), hold, length)
@@ -87,13 +103,16 @@ func contention(ctx context.Context, peers []peer) error {
 	if err != nil {
 		return fmt.Errorf("contention: %w", err)
 	}
-	worst, rates := make([]float64, len(peers)), make([][]float64, len(peers))
+
+	worst := make([]float64, len(peers))
+	rates := make([][]float64, len(peers))
 	for i, contests := range samples {
 		for _, c := range contests {
 			worst[i] = max(worst[i], float64(c.longestWait))
 			rates[i] = append(rates[i], float64(c.turns)/length.Seconds())
 		}
 	}
+
 	fairness := table{
 		title: fmt.Sprintf("Fairness, in turns taken by others while one of %d clients waits (lower is better)", clients),
 		note: fmt.Sprintf("Each client holds the same lock for %v and requests it again immediately. FIFO order gives %d. Worst of %d × %v. The length of a round caps the result at about %d, so a result near that means a client starved for the whole round.",
@@ -102,6 +121,7 @@ func contention(ctx context.Context, peers []peer) error {
 	}
 	fairness.add("most turns", "%.0f", worst)
 	fairness.print()
+
 	speed := table{
 		title: "Contended throughput, in acquire/release pairs per second (higher is better)",
 		note:  fmt.Sprintf("Median of the same rounds as the fairness table. The hold time allows at most %d.", time.Second/hold),
@@ -122,29 +142,42 @@ type contest struct {
 // turn, so that a starved client is counted and no canceled wait affects the next sample.
 func compete(ctx context.Context, clients []*client, name string, hold, length time.Duration) (contest, error) {
 	var result contest
-	var turn atomic.Int64
 	var held sync.Mutex // guards result, and detects a second holder
+	var lastTurn atomic.Int64
 	end := time.Now().Add(length)
 	g, ctx := errgroup.WithContext(ctx)
+
+	takeTurn := func(l lock) error {
+		beforeWait := lastTurn.Load()
+		if err := l.acquire(ctx); err != nil {
+			return fmt.Errorf("acquire: %w", err)
+		}
+
+		alone := held.TryLock()
+		if !alone {
+			return errTwoHolders
+		}
+		turn := lastTurn.Add(1)
+		byOthers := turn - 1 - beforeWait
+		result.longestWait = max(result.longestWait, byOthers)
+		if time.Now().Before(end) {
+			result.turns++
+		}
+		time.Sleep(hold)
+		held.Unlock()
+
+		if err := l.release(ctx); err != nil {
+			return fmt.Errorf("release: %w", err)
+		}
+		return nil
+	}
+
 	for _, c := range clients {
 		l := c.newLock(name)
 		g.Go(func() error {
 			for time.Now().Before(end) {
-				since := turn.Load()
-				if err := l.acquire(ctx); err != nil {
-					return fmt.Errorf("acquire: %w", err)
-				}
-				if !held.TryLock() {
-					return errTwoHolders
-				}
-				result.longestWait = max(result.longestWait, turn.Add(1)-1-since)
-				if time.Now().Before(end) {
-					result.turns++
-				}
-				time.Sleep(hold)
-				held.Unlock()
-				if err := l.release(ctx); err != nil {
-					return fmt.Errorf("release: %w", err)
+				if err := takeTurn(l); err != nil {
+					return err
 				}
 			}
 			return nil

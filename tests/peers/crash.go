@@ -40,6 +40,7 @@ func crash(ctx context.Context, peers []peer, b backends) error {
 	if err := g.Wait(); err != nil {
 		return err
 	}
+
 	t := table{
 		title: "Time until a killed holder's lock is free, in seconds (lower is better)",
 		note: fmt.Sprintf("The holder gets SIGKILL halfway between two renewals, when %v of the %v TTL remains. Its kernel closes its connections, which would not happen if the host failed. One sample.",
@@ -58,7 +59,8 @@ func killHolder(ctx context.Context, p peer, b backends) (time.Duration, error) 
 		return 0, err
 	}
 	defer closeAll(clients)
-	holder, err := startHolder(ctx, holderConfig{b, p.id})
+
+	holder, err := startHolder(ctx, holderConfig{Backends: b, Peer: p.id})
 	if err != nil {
 		return 0, fmt.Errorf("start holder: %w", err)
 	}
@@ -68,7 +70,8 @@ func killHolder(ctx context.Context, p peer, b backends) (time.Duration, error) 
 	var killed, acquired time.Time
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
-		if err := sleep(ctx, renewal()*3/2); err != nil {
+		betweenRenewals := renewal() * 3 / 2
+		if err := sleep(ctx, betweenRenewals); err != nil {
 			return err
 		}
 		killed = time.Now()
@@ -85,6 +88,7 @@ func killHolder(ctx context.Context, p peer, b backends) (time.Duration, error) 
 	if err := g.Wait(); err != nil {
 		return 0, err
 	}
+
 	if acquired.Before(killed) {
 		return 0, errTwoHolders
 	}
@@ -101,6 +105,7 @@ func startHolder(ctx context.Context, config holderConfig) (*exec.Cmd, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	cmd := exec.CommandContext(ctx, program, os.Args[1:]...)
 	cmd.Env = append(os.Environ(), holderEnv+"="+string(encoded))
 	cmd.Stderr = os.Stderr
@@ -112,6 +117,7 @@ func startHolder(ctx context.Context, config holderConfig) (*exec.Cmd, error) {
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
+
 	if _, err := bufio.NewReader(stdout).ReadString('\n'); err != nil {
 		cmd.Process.Kill()
 		cmd.Wait()
@@ -127,17 +133,21 @@ func hold(ctx context.Context) error {
 	if err := json.Unmarshal([]byte(os.Getenv(holderEnv)), &config); err != nil {
 		return fmt.Errorf("%s: %w", holderEnv, err)
 	}
+
 	p := peersOf(config.Backends)[config.Peer]
 	clients, err := p.open(ctx, 1)
 	if err != nil {
 		return err
 	}
 	defer closeAll(clients)
+
 	g, ctx := errgroup.WithContext(ctx)
-	if err := keep(ctx, g, clients[0].newLock(p.key("crash"))); err != nil {
+	l := clients[0].newLock(p.key("crash"))
+	if err := keep(ctx, g, l); err != nil {
 		return err
 	}
 	fmt.Println("held")
+
 	<-ctx.Done()
 	return g.Wait()
 }

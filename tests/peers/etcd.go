@@ -34,10 +34,14 @@ func openLocker(ctx context.Context, endpoints []string) (*client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	newLock := func(wait func(context.Context) locker.Report) lock {
 		var r locker.Report
 		return lock{
-			acquire: func(ctx context.Context) error { r = wait(ctx); return r.Err },
+			acquire: func(ctx context.Context) error {
+				r = wait(ctx)
+				return r.Err
+			},
 			release: func(context.Context) error { return r.Unlock() },
 		}
 	}
@@ -78,25 +82,31 @@ func openMutex(ctx context.Context, endpoints []string) (*client, error) {
 	if err != nil {
 		return nil, errors.Join(err, cli.Close())
 	}
+
 	return &client{
 		newLock: func(name string) lock {
 			m := concurrency.NewMutex(session, name)
 			return lock{acquire: m.Lock, release: m.Unlock}
 		},
 		requests: sent.messages.Load,
-		close:    func() { session.Close(); cli.Close() },
+		close: func() {
+			session.Close()
+			cli.Close()
+		},
 	}, nil
 }
 
 // etcdConfig returns locker's default configuration, which Mutex gets too, and counts its requests.
 func etcdConfig(endpoints []string) (clientv3.Config, *counter) {
-	config, sent := locker.Config(endpoints, 5*time.Second), new(counter)
+	sent := new(counter)
+	config := locker.Config(endpoints, 5*time.Second)
 	config.DialOptions = append(config.DialOptions, grpc.WithStatsHandler(sent))
 	return config, sent
 }
 
 func etcdSettings() string {
-	return fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; gRPC keepalive ping after %v idle", ttl(), renewal(), locker.Config(nil, 0).DialKeepAliveTime)
+	return fmt.Sprintf("TTL %v, renewed every %v; given all endpoints; gRPC keepalive ping after %v idle",
+		ttl(), renewal(), locker.Config(nil, 0).DialKeepAliveTime)
 }
 
 // A counter counts the gRPC messages that an etcd client sends, including those on streams.

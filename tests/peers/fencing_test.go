@@ -33,13 +33,16 @@ type recipe struct {
 // whereas the obvious alternatives do.
 func TestFencing(t *testing.T) {
 	const (
+		reset       = "DELETE FROM accounts; DELETE FROM savings; INSERT INTO savings VALUES (7);"
 		account     = "INSERT INTO accounts VALUES (7)"
 		readSavings = "SELECT balance FROM savings WHERE id = :id"
 		setSavings  = "UPDATE savings SET balance = :balance WHERE id = :id"
 	)
 	claim, write := guideStatements(t)
+
 	url := startPostgres(t)
-	db, a, b := connect(t, url), connect(t, url), connect(t, url)
+	db := connect(t, url)
+	a, b := connect(t, url), connect(t, url)
 	stale, current := fencingTokens(t)
 	_, err := db.Exec(t.Context(), `
 		CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL DEFAULT 0, token bigint NOT NULL DEFAULT 0);
@@ -73,21 +76,26 @@ func TestFencing(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			var lost []string
 			steps := len(new(deposit).steps(t.Context(), c.recipe))
-			for _, order := range interleavings(steps, steps) {
-				_, err := db.Exec(t.Context(), "DELETE FROM accounts; DELETE FROM savings; INSERT INTO savings VALUES (7);"+c.setup)
+			orders := interleavings(steps, steps)
+			for _, order := range orders {
+				_, err := db.Exec(t.Context(), reset+c.setup)
 				require.NoError(t, err)
-				first, second := &deposit{db: a, amount: 100, token: stale}, &deposit{db: b, amount: 10, token: current}
+
+				first := &deposit{db: a, amount: 100, token: stale}
+				second := &deposit{db: b, amount: 10, token: current}
 				runInOrder(t, db, c.recipe, order, first, second)
 				require.NotZero(t, second.accepted, "%s: the current holder was rejected", order)
 
 				var balance int64
 				query := cmp.Or(c.read, "SELECT balance FROM accounts WHERE id = :id")
-				require.NoError(t, db.QueryRow(t.Context(), named(query), first.args()).Scan(&balance))
+				err = db.QueryRow(t.Context(), named(query), first.args()).Scan(&balance)
+				require.NoError(t, err)
 				if balance != first.accepted+second.accepted {
 					lost = append(lost, order)
 				}
 			}
-			t.Logf("%d of %d orders lose an update: %v", len(lost), len(interleavings(steps, steps)), lost)
+
+			t.Logf("%d of %d orders lose an update: %v", len(lost), len(orders), lost)
 			require.Equal(t, c.safe, len(lost) == 0, "whether the recipe is safe")
 		})
 	}
@@ -113,6 +121,7 @@ func interleavings(a, b int) (orders []string) {
 func runInOrder(t *testing.T, db *pgx.Conn, r recipe, order string, deposits ...*deposit) {
 	var holders sync.WaitGroup
 	defer holders.Wait()
+
 	var turns [2]chan struct{}
 	var pending [2]atomic.Int64 // steps that have had their turn but haven't finished
 	for i, d := range deposits {
@@ -128,24 +137,32 @@ func runInOrder(t *testing.T, db *pgx.Conn, r recipe, order string, deposits ...
 			}
 		})
 	}
+
 	// stopped reports whether deposit i is idle, and the other one is idle or blocked by it.
-	stopped := func(i int) (ok bool) {
+	stopped := func(i int) bool {
 		if pending[i].Load() > 0 {
 			return false
 		}
-		if ok = pending[1-i].Load() == 0; !ok {
-			const blocked = "SELECT cardinality(pg_blocking_pids($1)) > 0"
-			require.NoError(t, db.QueryRow(t.Context(), blocked, deposits[1-i].db.PgConn().PID()).Scan(&ok))
-		}
-		return ok
+		other := 1 - i
+		return pending[other].Load() == 0 || isBlocked(t, db, deposits[other])
 	}
+
 	for _, holder := range order {
-		pending[holder-'A'].Add(1)
-		turns[holder-'A'] <- struct{}{}
+		i := holder - 'A'
+		pending[i].Add(1)
+		turns[i] <- struct{}{}
 		for !stopped(0) && !stopped(1) {
 			runtime.Gosched()
 		}
 	}
+}
+
+// isBlocked asks db whether a deposit is waiting for a lock in PostgreSQL.
+func isBlocked(t *testing.T, db *pgx.Conn, d *deposit) (blocked bool) {
+	const query = "SELECT cardinality(pg_blocking_pids($1)) > 0"
+	err := db.QueryRow(t.Context(), query, d.db.PgConn().PID()).Scan(&blocked)
+	require.NoError(t, err)
+	return blocked
 }
 
 // A deposit is one holder's read-modify-write.
@@ -153,45 +170,56 @@ type deposit struct {
 	db            *pgx.Conn
 	amount, token int64
 
-	fenced   bool  // a statement affected no rows
-	balance  int64 // as read
-	accepted int64 // amount, once the transaction has committed
+	tx       pgx.Tx // begun by write
+	fenced   bool   // a statement affected no rows
+	balance  int64  // as read
+	accepted int64  // amount, once the transaction has committed
 }
 
 // steps returns the deposit's steps, between which its holder may be paused.
 func (d *deposit) steps(ctx context.Context, r recipe) []func() error {
-	read := func(query string) func() error {
-		return func() error {
-			err := d.db.QueryRow(ctx, named(query), d.args()).Scan(&d.balance)
-			if d.fenced = errors.Is(err, pgx.ErrNoRows); d.fenced {
-				return nil
-			}
-			return err
-		}
+	claim := func() error { return d.read(ctx, r.claim) }
+	read := func() error { return d.read(ctx, r.read) }
+	write := func() error { return d.write(ctx, r.write) }
+	commit := func() error { return d.commit(ctx) }
+
+	if r.read == "" {
+		return []func() error{claim, write, commit}
 	}
-	steps := []func() error{read(r.claim)}
-	if r.read != "" {
-		steps = append(steps, read(r.read))
-	}
-	var tx pgx.Tx
-	write := func() (err error) {
-		if tx, err = d.db.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.ReadCommitted}); err != nil {
-			d.fenced = true
-			return err
-		}
-		for _, statement := range r.write {
-			result, err := tx.Exec(ctx, named(statement), d.args())
-			if d.fenced = result.RowsAffected() == 0; d.fenced {
-				return errors.Join(err, tx.Rollback(ctx))
-			}
-		}
+	return []func() error{claim, read, write, commit}
+}
+
+// read runs a query that returns the balance, or no row to a stale holder.
+func (d *deposit) read(ctx context.Context, query string) error {
+	err := d.db.QueryRow(ctx, named(query), d.args()).Scan(&d.balance)
+	d.fenced = errors.Is(err, pgx.ErrNoRows)
+	if d.fenced {
 		return nil
 	}
-	commit := func() error {
-		d.accepted = d.amount
-		return tx.Commit(ctx)
+	return err
+}
+
+// write runs the statements in a transaction, which it leaves open unless the holder is fenced.
+func (d *deposit) write(ctx context.Context, statements []string) (err error) {
+	d.tx, err = d.db.BeginTx(ctx, pgx.TxOptions{IsoLevel: pgx.ReadCommitted})
+	if err != nil {
+		d.fenced = true // there is nothing to commit
+		return err
 	}
-	return append(steps, write, commit)
+
+	for _, statement := range statements {
+		result, err := d.tx.Exec(ctx, named(statement), d.args())
+		d.fenced = result.RowsAffected() == 0 // also after an error
+		if d.fenced {
+			return errors.Join(err, d.tx.Rollback(ctx))
+		}
+	}
+	return nil
+}
+
+func (d *deposit) commit(ctx context.Context) error {
+	d.accepted = d.amount
+	return d.tx.Commit(ctx)
 }
 
 func (d *deposit) args() pgx.NamedArgs {
@@ -205,7 +233,9 @@ func named(statement string) string { return strings.ReplaceAll(statement, ":", 
 func guideStatements(t *testing.T) (claim, write string) {
 	guide, err := os.ReadFile(filepath.Join("..", "..", "docs", "guide.md"))
 	require.NoError(t, err)
-	blocks := regexp.MustCompile("(?ms)^```text\n((?:INSERT|UPDATE|SELECT) .*?)^```$").FindAllStringSubmatch(string(guide), -1)
+
+	sqlBlock := regexp.MustCompile("(?ms)^```text\n((?:INSERT|UPDATE|SELECT) .*?)^```$")
+	blocks := sqlBlock.FindAllStringSubmatch(string(guide), -1)
 	require.Len(t, blocks, 2)
 	return blocks[0][1], blocks[1][1]
 }
@@ -215,6 +245,7 @@ func fencingTokens(t *testing.T) (stale, current int64) {
 	server := lockertest.NewServer(t)
 	a := server.NewClient().TryLock(t.Context(), "accounts/7", "A")
 	require.Equal(t, locker.Success, a.Msg, a.Err)
+
 	server.ExpireLeases()
 	b := server.NewClient().TryLock(t.Context(), "accounts/7", "B")
 	require.Equal(t, locker.Success, b.Msg, b.Err)
@@ -225,10 +256,12 @@ func fencingTokens(t *testing.T) (stale, current int64) {
 // installed.
 func startPostgres(t *testing.T) string {
 	debian, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
-	t.Setenv("PATH", strings.Join(append([]string{os.Getenv("PATH")}, debian...), string(filepath.ListSeparator)))
+	path := append([]string{os.Getenv("PATH")}, debian...)
+	t.Setenv("PATH", strings.Join(path, string(filepath.ListSeparator)))
 	if !installed("postgres") || !installed("initdb") {
 		t.Skip("PostgreSQL is not installed")
 	}
+
 	var s servers
 	t.Cleanup(func() { require.NoError(t, s.stop()) })
 	postgres, err := s.startPostgres(t.Context())

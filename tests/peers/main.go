@@ -43,10 +43,12 @@ func renewal() time.Duration { return ttl() / 3 }
 func main() {
 	flag.Parse()
 	logging.Disable() // go-redis logs every failed dial while a server is starting
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	ctx, cancel := context.WithTimeoutCause(ctx, *within, fmt.Errorf("timed out after %v", *within))
 	defer cancel()
+
 	run := compare
 	if os.Getenv(holderEnv) != "" {
 		run = hold
@@ -69,8 +71,10 @@ func compare(ctx context.Context) (err error) {
 	if err := s.start(ctx); err != nil {
 		return err
 	}
+
 	peers := peersOf(s.backends)
 	printSettings(peers)
+
 	for _, measure := range []func(context.Context, []peer) error{
 		pairs, reads, handoff, contention, idle,
 		func(ctx context.Context, peers []peer) error { return crash(ctx, peers, s.backends) },

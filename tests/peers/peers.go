@@ -64,6 +64,7 @@ func peersOf(b backends) []peer {
 		redislockPeer(b.RedisEverySec, fastRetry),
 		advisoryPeer(b.Postgres),
 	}
+
 	peers = filter(peers, func(p peer) bool { return p.server.Addrs != nil })
 	for i := range peers {
 		peers[i].id = i
@@ -76,8 +77,11 @@ func filter(peers []peer, keep func(peer) bool) []peer {
 	return slices.DeleteFunc(slices.Clone(peers), func(p peer) bool { return !keep(p) })
 }
 
+// polls reports whether waiters retry at intervals, instead of being notified by the server.
+func (p peer) polls() bool { return p.retry != "" }
+
 func (p peer) String() string {
-	if p.retry == "" {
+	if !p.polls() {
 		return fmt.Sprintf("%s (%s)", p.library, p.server.Name)
 	}
 	return fmt.Sprintf("%s (%s, retry %s)", p.library, p.server.Name, p.retry)

@@ -32,7 +32,9 @@ func openAdvisory(ctx context.Context, url string) (*client, error) {
 		return nil, err
 	}
 	sent := new(queries)
-	config.MaxConns, config.ConnConfig.Tracer = maxGoroutines, sent
+	config.ConnConfig.Tracer = sent
+	config.MaxConns = maxGoroutines
+
 	pool, err := pgxpool.NewWithConfig(ctx, config)
 	if err != nil {
 		return nil, err
@@ -41,44 +43,69 @@ func openAdvisory(ctx context.Context, url string) (*client, error) {
 		pool.Close()
 		return nil, err
 	}
-	var held sync.Map // the connections of held locks
-	newLock := func(acquire, release string) func(string) lock {
-		return func(name string) lock {
-			var conn *pgxpool.Conn
-			return lock{
-				acquire: func(ctx context.Context) (err error) {
-					if conn, err = pool.Acquire(ctx); err != nil {
-						return err
-					}
-					if _, err = conn.Exec(ctx, "SELECT "+acquire+"(hashtextextended($1, 0))", name); err != nil {
-						conn.Release()
-						return err
-					}
-					held.Store(conn, true)
-					return nil
-				},
-				release: func(ctx context.Context) error {
-					held.Delete(conn)
-					defer conn.Release()
-					var released bool
-					err := conn.QueryRow(ctx, "SELECT "+release+"(hashtextextended($1, 0))", name).Scan(&released)
-					if err == nil && !released {
-						err = errors.New("lock was not held")
-					}
-					return err
-				},
-			}
-		}
-	}
+
+	locks := &advisoryLocks{pool: pool}
 	return &client{
-		newLock:     newLock("pg_advisory_lock", "pg_advisory_unlock"),
-		newReadLock: newLock("pg_advisory_lock_shared", "pg_advisory_unlock_shared"),
+		newLock:     locks.exclusive,
+		newReadLock: locks.shared,
 		requests:    sent.Load,
-		close: func() {
-			held.Range(func(conn, _ any) bool { conn.(*pgxpool.Conn).Release(); return true })
-			pool.Close() // blocks until every connection is back in the pool
-		},
+		close:       locks.close,
 	}, nil
+}
+
+// advisoryLocks creates locks that share a connection pool.
+type advisoryLocks struct {
+	pool *pgxpool.Pool
+	held sync.Map // its keys are the connections of held locks
+}
+
+func (a *advisoryLocks) exclusive(name string) lock {
+	return a.newLock(name, "pg_advisory_lock", "pg_advisory_unlock")
+}
+
+func (a *advisoryLocks) shared(name string) lock {
+	return a.newLock(name, "pg_advisory_lock_shared", "pg_advisory_unlock_shared")
+}
+
+// newLock returns a lock that calls the given SQL functions.
+func (a *advisoryLocks) newLock(name, lockFunc, unlockFunc string) lock {
+	var conn *pgxpool.Conn
+
+	acquire := func(ctx context.Context) (err error) {
+		conn, err = a.pool.Acquire(ctx)
+		if err != nil {
+			return err
+		}
+
+		_, err = conn.Exec(ctx, "SELECT "+lockFunc+"(hashtextextended($1, 0))", name)
+		if err != nil {
+			conn.Release()
+			return err
+		}
+		a.held.Store(conn, true)
+		return nil
+	}
+
+	release := func(ctx context.Context) error {
+		a.held.Delete(conn)
+		defer conn.Release()
+
+		var released bool
+		err := conn.QueryRow(ctx, "SELECT "+unlockFunc+"(hashtextextended($1, 0))", name).Scan(&released)
+		if err == nil && !released {
+			return errors.New("lock was not held")
+		}
+		return err
+	}
+
+	return lock{acquire: acquire, release: release}
+}
+
+func (a *advisoryLocks) close() {
+	for conn := range a.held.Range {
+		conn.(*pgxpool.Conn).Release()
+	}
+	a.pool.Close() // blocks until every connection is back in the pool
 }
 
 // queries counts the queries that a PostgreSQL client sends.

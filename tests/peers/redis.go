@@ -26,55 +26,65 @@ func redsyncPeer(b backend, retry time.Duration) peer {
 	options := []redsync.Option{redsync.WithExpiry(ttl()), redsync.WithTries(math.MaxInt)}
 	interval := "50–250ms (default)"
 	if retry > 0 {
-		options, interval = append(options, redsync.WithRetryDelay(retry)), retry.String()
+		options = append(options, redsync.WithRetryDelay(retry))
+		interval = retry.String()
 	}
+	newLocks := func(c *redis.Client) func(string) lock {
+		r := redsync.New(goredis.NewPool(c))
+		return func(name string) lock { return redsyncLock(r.NewMutex(name, options...)) }
+	}
+
 	return peer{
 		library:  "redsync",
 		modules:  []string{"github.com/go-redsync/redsync/v4", goRedisModule},
 		settings: pollingSettings(),
 		retry:    interval,
 		server:   b,
-		connect: func(ctx context.Context) (*client, error) {
-			return openGoRedis(ctx, b.Addrs[0], func(c *redis.Client) func(string) lock {
-				r := redsync.New(goredis.NewPool(c))
-				return func(name string) lock {
-					m := r.NewMutex(name, options...)
-					return lock{
-						acquire: m.LockContext,
-						release: func(ctx context.Context) error { _, err := m.UnlockContext(ctx); return err },
-						renew:   func(ctx context.Context) error { _, err := m.ExtendContext(ctx); return err },
-					}
-				}
-			})
+		connect:  func(ctx context.Context) (*client, error) { return openGoRedis(ctx, b.Addrs[0], newLocks) },
+	}
+}
+
+func redsyncLock(m *redsync.Mutex) lock {
+	return lock{
+		acquire: m.LockContext,
+		release: func(ctx context.Context) error {
+			_, err := m.UnlockContext(ctx)
+			return err
+		},
+		renew: func(ctx context.Context) error {
+			_, err := m.ExtendContext(ctx)
+			return err
 		},
 	}
 }
 
 func redislockPeer(b backend, retry time.Duration) peer {
 	options := &redislock.Options{RetryStrategy: redislock.LinearBackoff(retry)}
+	newLocks := func(c *redis.Client) func(string) lock {
+		r := redislock.New(c)
+		return func(name string) lock { return redislockLock(r, name, options) }
+	}
+
 	return peer{
 		library:  "redislock",
 		modules:  []string{"github.com/bsm/redislock", goRedisModule},
 		settings: pollingSettings(),
 		retry:    retry.String(),
 		server:   b,
-		connect: func(ctx context.Context) (*client, error) {
-			return openGoRedis(ctx, b.Addrs[0], func(c *redis.Client) func(string) lock {
-				r := redislock.New(c)
-				return func(name string) lock {
-					var l *redislock.Lock
-					return lock{
-						acquire: func(ctx context.Context) (err error) {
-							// Obtain retries until the context's deadline, which -within sets.
-							l, err = r.Obtain(ctx, name, ttl(), options)
-							return err
-						},
-						release: func(ctx context.Context) error { return l.Release(ctx) },
-						renew:   func(ctx context.Context) error { return l.Refresh(ctx, ttl(), nil) },
-					}
-				}
-			})
+		connect:  func(ctx context.Context) (*client, error) { return openGoRedis(ctx, b.Addrs[0], newLocks) },
+	}
+}
+
+func redislockLock(c *redislock.Client, name string, options *redislock.Options) lock {
+	var held *redislock.Lock
+	return lock{
+		acquire: func(ctx context.Context) (err error) {
+			// Obtain retries until the context's deadline, which -within sets.
+			held, err = c.Obtain(ctx, name, ttl(), options)
+			return err
 		},
+		release: func(ctx context.Context) error { return held.Release(ctx) },
+		renew:   func(ctx context.Context) error { return held.Refresh(ctx, ttl(), nil) },
 	}
 }
 
@@ -84,8 +94,10 @@ func pollingSettings() string {
 }
 
 func openGoRedis(ctx context.Context, addr string, newLocks func(*redis.Client) func(string) lock) (*client, error) {
-	c, sent := redis.NewClient(&redis.Options{Addr: addr, PoolSize: maxGoroutines}), new(commands)
+	c := redis.NewClient(&redis.Options{Addr: addr, PoolSize: maxGoroutines})
+	sent := new(commands)
 	c.AddHook(sent)
+
 	if err := c.Ping(ctx).Err(); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}

@@ -39,9 +39,11 @@ func (t *table) print() {
 	for _, c := range t.columns {
 		header = append(header, c.name)
 	}
+
 	fmt.Printf("\n### %s\n\n%s\n\n", t.title, t.note)
 	printRow(header...)
 	fmt.Println(rule)
+
 	for i, p := range t.peers {
 		cells := []string{p.library, p.server.Name}
 		if !t.omitRetry {
@@ -71,7 +73,8 @@ func printSettings(peers []peer) {
 		fmt.Print("This is a smoke test (-quick), so the results are not meaningful.\n\n")
 	}
 	fmt.Printf("%s, %s (GOMAXPROCS=%d), %s/%s, %s. Clients and servers share the machine and its disk, and connect over loopback TCP without TLS. Settings that are not listed have their defaults.\n",
-		cpuModel(), count(runtime.NumCPU(), "core"), runtime.GOMAXPROCS(0), runtime.GOOS, runtime.GOARCH, runtime.Version())
+		cpuModel(), count(runtime.NumCPU(), "core"), runtime.GOMAXPROCS(0),
+		runtime.GOOS, runtime.GOARCH, runtime.Version())
 
 	printDistinct("server", peers, func(p peer) []string {
 		return []string{p.server.Name, p.server.Version, p.server.Settings}
@@ -87,7 +90,8 @@ func printDistinct(kind string, peers []peer, row func(peer) []string) {
 	var seen [][]string
 	for _, p := range peers {
 		cells := row(p)
-		if !slices.ContainsFunc(seen, func(s []string) bool { return slices.Equal(s, cells) }) {
+		duplicate := slices.ContainsFunc(seen, func(s []string) bool { return slices.Equal(s, cells) })
+		if !duplicate {
 			seen = append(seen, cells)
 			printRow(cells...)
 		}
@@ -100,6 +104,7 @@ func moduleVersions(paths []string) string {
 	if !ok {
 		return "unknown"
 	}
+
 	var versions []string
 	for _, m := range info.Deps {
 		if !slices.Contains(paths, m.Path) {

@@ -7,7 +7,10 @@ import (
 	"slices"
 )
 
-// A sampler takes one sample from a peer's clients. Round 0 is the warm-up, which may be shorter.
+// warmUpRound is the round whose samples are discarded. It may be shorter than the others.
+const warmUpRound = 0
+
+// A sampler takes one sample from a peer's clients.
 type sampler[T any] func(p peer, clients []*client, round int) (T, error)
 
 // interleave opens n clients for each peer and returns each peer's samples from rounds 1 to rounds.
@@ -17,10 +20,12 @@ func interleave[T any](ctx context.Context, peers []peer, n, rounds int, sample 
 	clients := make([][]*client, len(peers))
 	defer func() { closeAll(clients...) }()
 	for i, p := range peers {
-		if clients[i], err = p.open(ctx, n); err != nil {
+		clients[i], err = p.open(ctx, n)
+		if err != nil {
 			return nil, fmt.Errorf("%v: %w", p, err)
 		}
 	}
+
 	samples = make([][]T, len(peers))
 	for round := range rounds + 1 {
 		for _, i := range rand.Perm(len(peers)) {
@@ -28,7 +33,7 @@ func interleave[T any](ctx context.Context, peers []peer, n, rounds int, sample 
 			if err != nil {
 				return nil, fmt.Errorf("%v: %w", peers[i], err)
 			}
-			if round > 0 {
+			if round != warmUpRound {
 				samples[i] = append(samples[i], s)
 			}
 		}
@@ -38,7 +43,9 @@ func interleave[T any](ctx context.Context, peers []peer, n, rounds int, sample 
 
 // percentile returns the pth percentile of values by the nearest-rank method.
 func percentile(values []float64, p int) float64 {
-	return slices.Sorted(slices.Values(values))[(len(values)*p+99)/100-1]
+	sorted := slices.Sorted(slices.Values(values))
+	rank := (len(values)*p + 99) / 100 // rounded up
+	return sorted[rank-1]
 }
 
 // percentiles returns the pth percentile of each peer's samples.

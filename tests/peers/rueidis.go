@@ -31,11 +31,13 @@ func rueidisPeer(b backend) peer {
 		// slow fsync can exceed the default of 20 ms, which would abort a successful acquisition.
 		TryNextAfter: ttl(),
 	}
+
 	return peer{
 		library: "rueidislock",
 		modules: []string{"github.com/redis/rueidis"},
 		settings: fmt.Sprintf("KeyValidity (TTL) %v, ExtendInterval %v, KeyMajority %d, NoLoopTracking %t, TryNextAfter %v; one pipelined connection; PING after %v idle; waits restarted (not counted as requests) after %v in case of a missed wakeup",
-			option.KeyValidity, option.ExtendInterval, option.KeyMajority, option.NoLoopTracking, option.TryNextAfter, rueidis.DefaultTCPKeepAlive, restartWait()),
+			option.KeyValidity, option.ExtendInterval, option.KeyMajority, option.NoLoopTracking, option.TryNextAfter,
+			rueidis.DefaultTCPKeepAlive, restartWait()),
 		server:  b,
 		connect: func(context.Context) (*client, error) { return openRueidis(option) },
 	}
@@ -51,38 +53,57 @@ func openRueidis(option rueidislock.LockerOption) (*client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return &client{
 		newLock: func(name string) lock {
-			var held context.Context
-			var unlock context.CancelFunc
-			return lock{
-				acquire: func(ctx context.Context) error {
-					for {
-						attempt, cancel := context.WithCancel(ctx)
-						watchdog := time.AfterFunc(restartWait(), cancel)
-						lockCtx, release, err := locks.WithContext(attempt, name)
-						if watchdog.Stop() {
-							held, unlock = lockCtx, func() { release(); cancel() }
-							return err
-						}
-						if err == nil {
-							release()
-						}
-						counted.commands.Add(-1) // the extra attempt is ours, not the library's
-					}
-				},
-				release: func(context.Context) error {
-					defer unlock() // blocks until Redis has deleted the key
-					if held.Err() != nil {
-						return errors.New("lock was lost")
-					}
-					return nil
-				},
-			}
+			l := &rueidisLock{locks: locks, counted: counted, name: name}
+			return lock{acquire: l.acquire, release: l.release}
 		},
 		requests: counted.commands.Load,
 		close:    locks.Close,
 	}, nil
+}
+
+// A rueidisLock is the state behind a [lock] that uses rueidislock.
+type rueidisLock struct {
+	locks   rueidislock.Locker
+	counted *countingClient
+	name    string
+
+	// The latest acquisition.
+	held   context.Context // done once the lock is lost or released
+	unlock func()
+}
+
+// acquire waits for the lock, and starts over after each [restartWait].
+func (l *rueidisLock) acquire(ctx context.Context) error {
+	for {
+		attempt, cancel := context.WithCancel(ctx)
+		watchdog := time.AfterFunc(restartWait(), cancel)
+		held, release, err := l.locks.WithContext(attempt, l.name)
+		inTime := watchdog.Stop()
+		if inTime {
+			l.held = held
+			l.unlock = func() {
+				release()
+				cancel()
+			}
+			return err
+		}
+
+		if err == nil {
+			release() // the lock is tied to the context that the watchdog cancels
+		}
+		l.counted.commands.Add(-1) // the extra attempt is ours, not the library's
+	}
+}
+
+func (l *rueidisLock) release(context.Context) error {
+	defer l.unlock() // blocks until Redis has deleted the key
+	if l.held.Err() != nil {
+		return errors.New("lock was lost")
+	}
+	return nil
 }
 
 // A countingClient counts the commands that rueidislock sends, all of which go through Do.

@@ -54,25 +54,33 @@ type servers struct {
 // start starts etcd, and Redis and PostgreSQL if they are in PATH. The caller must call stop even
 // if start fails.
 func (s *servers) start(ctx context.Context) (err error) {
-	if s.Etcd, err = s.startEtcd(ctx, 1, 0); err != nil {
+	s.Etcd, err = s.startEtcd(ctx, 1, 0 /* delay */)
+	if err != nil {
 		return fmt.Errorf("start etcd: %w", err)
 	}
-	if s.EtcdCluster, err = s.startEtcd(ctx, 3, 0); err != nil {
+	s.EtcdCluster, err = s.startEtcd(ctx, 3, 0 /* delay */)
+	if err != nil {
 		return fmt.Errorf("start etcd cluster: %w", err)
 	}
-	if s.EtcdZones, err = s.startEtcd(ctx, 3, zoneDelay); err != nil {
+	s.EtcdZones, err = s.startEtcd(ctx, 3, zoneDelay)
+	if err != nil {
 		return fmt.Errorf("start etcd cluster with a delay: %w", err)
 	}
+
 	if installed("redis-server") {
-		if s.Redis, err = s.startRedis(ctx, fsyncAlways); err != nil {
+		s.Redis, err = s.startRedis(ctx, fsyncAlways)
+		if err != nil {
 			return fmt.Errorf("start Redis: %w", err)
 		}
-		if s.RedisEverySec, err = s.startRedis(ctx, fsyncEverySec); err != nil {
+		s.RedisEverySec, err = s.startRedis(ctx, fsyncEverySec)
+		if err != nil {
 			return fmt.Errorf("start Redis: %w", err)
 		}
 	}
+
 	if installed("postgres") && installed("initdb") {
-		if s.Postgres, err = s.startPostgres(ctx); err != nil {
+		s.Postgres, err = s.startPostgres(ctx)
+		if err != nil {
 			return fmt.Errorf("start PostgreSQL: %w", err)
 		}
 	}
@@ -90,7 +98,12 @@ func installed(program string) bool {
 
 // startEtcd runs the etcd in PATH, or else builds the version that the tests module requires.
 func (s *servers) startEtcd(ctx context.Context, members int, delay time.Duration) (backend, error) {
-	options := etcdtest.Options{Members: members, Delay: delay, Heartbeat: 100 * time.Millisecond, Election: time.Second}
+	options := etcdtest.Options{
+		Members:   members,
+		Delay:     delay,
+		Heartbeat: 100 * time.Millisecond,
+		Election:  time.Second,
+	}
 	if path, err := exec.LookPath("etcd"); err == nil {
 		options.Etcd = []string{path}
 	}
@@ -99,6 +112,7 @@ func (s *servers) startEtcd(ctx context.Context, members int, delay time.Duratio
 		return backend{}, err
 	}
 	s.clusters = append(s.clusters, cluster)
+
 	config, _ := etcdConfig(cluster.Endpoints())
 	cli, err := clientv3.New(config)
 	if err != nil {
@@ -109,15 +123,17 @@ func (s *servers) startEtcd(ctx context.Context, members int, delay time.Duratio
 	if err != nil {
 		return backend{}, err
 	}
+
 	name := "etcd, " + count(members, "member")
 	if delay > 0 {
 		name += fmt.Sprintf(" %d ms apart", delay.Milliseconds())
 	}
+	quorum := members/2 + 1
 	return backend{
 		Name:    name,
 		Version: status.Version,
 		Settings: fmt.Sprintf("every write is fsynced by a quorum (%d of %d) before the response; heartbeat %v, election timeout %v",
-			members/2+1, members, options.Heartbeat, options.Election),
+			quorum, members, options.Heartbeat, options.Election),
 		Addrs: cluster.Endpoints(),
 	}, nil
 }
@@ -132,6 +148,7 @@ func (s *servers) startRedis(ctx context.Context, fsync string) (backend, error)
 	if v, err := semver.NewVersion(version); err == nil && v.LessThan(*semver.New(minRedis)) {
 		return backend{}, fmt.Errorf("version %s is too old: rueidislock needs %s or later", version, minRedis)
 	}
+
 	dir, err := s.newDir()
 	if err != nil {
 		return backend{}, err
@@ -140,6 +157,7 @@ func (s *servers) startRedis(ctx context.Context, fsync string) (backend, error)
 	if err != nil {
 		return backend{}, err
 	}
+
 	settings := []string{"--appendonly", "yes", "--appendfsync", fsync}
 	b := backend{
 		Name:     redisName(fsync),
@@ -147,7 +165,9 @@ func (s *servers) startRedis(ctx context.Context, fsync string) (backend, error)
 		Settings: "`" + strings.Join(settings, " ") + "`; no snapshots; no replicas",
 		Addrs:    []string{"127.0.0.1:" + port},
 	}
-	cmd := exec.Command("redis-server", append(settings, "--save", "", "--bind", "127.0.0.1", "--port", port, "--dir", dir)...)
+
+	args := append(settings, "--save", "", "--bind", "127.0.0.1", "--port", port, "--dir", dir)
+	cmd := exec.Command("redis-server", args...)
 	return b, s.run(ctx, cmd, syscall.SIGTERM, redislockPeer(b, redislockRetry))
 }
 
@@ -156,6 +176,7 @@ func (s *servers) startPostgres(ctx context.Context) (backend, error) {
 	if err != nil {
 		return backend{}, err
 	}
+
 	dir, err := s.newDir()
 	if err != nil {
 		return backend{}, err
@@ -164,31 +185,48 @@ func (s *servers) startPostgres(ctx context.Context) (backend, error) {
 	if err != nil {
 		return backend{}, fmt.Errorf("-user %s: %w", *user, err)
 	}
-	if cred != nil {
-		if err := os.Chown(dir, int(cred.Uid), int(cred.Gid)); err != nil {
-			return backend{}, err
-		}
+	data, err := initDatabase(ctx, dir, cred)
+	if err != nil {
+		return backend{}, err
 	}
-	data := filepath.Join(dir, "data")
-	initdb := exec.CommandContext(ctx, "initdb", "--pgdata", data, "--username", "peers", "--auth", "trust", "--no-locale", "--encoding", "UTF8")
-	initdb.Dir, attributes(initdb).Credential = dir, cred
-	if out, err := initdb.CombinedOutput(); err != nil {
-		return backend{}, fmt.Errorf("initdb: %w\n%s", err, out)
-	}
+
 	port, err := freePort()
 	if err != nil {
 		return backend{}, err
 	}
-	setting := fmt.Sprint("max_connections=", 3*maxGoroutines)
+	const fullPools = 3 // how many the server has room for
+	setting := fmt.Sprint("max_connections=", fullPools*maxGoroutines)
 	b := backend{
 		Name:     "PostgreSQL, in memory",
 		Version:  version,
 		Settings: "`" + setting + "`; no replicas; advisory locks live in memory and are never written to disk",
 		Addrs:    []string{"postgres://peers@127.0.0.1:" + port + "/postgres"},
 	}
+
 	cmd := exec.Command("postgres", "-D", data, "-h", "127.0.0.1", "-p", port, "-k", "", "-c", setting)
-	cmd.Dir, attributes(cmd).Credential = dir, cred
+	cmd.Dir = dir
+	attributes(cmd).Credential = cred
 	return b, s.run(ctx, cmd, syscall.SIGINT, advisoryPeer(b))
+}
+
+// initDatabase creates PostgreSQL's data directory inside dir, and returns its path. Unless cred is
+// nil, both directories then belong to that user.
+func initDatabase(ctx context.Context, dir string, cred *syscall.Credential) (string, error) {
+	if cred != nil {
+		if err := os.Chown(dir, int(cred.Uid), int(cred.Gid)); err != nil {
+			return "", err
+		}
+	}
+
+	data := filepath.Join(dir, "data")
+	initdb := exec.CommandContext(ctx, "initdb",
+		"--pgdata", data, "--username", "peers", "--auth", "trust", "--no-locale", "--encoding", "UTF8")
+	initdb.Dir = dir
+	attributes(initdb).Credential = cred
+	if out, err := initdb.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("initdb: %w\n%s", err, out)
+	}
+	return data, nil
 }
 
 // versionOf returns the version number that a program prints for --version.
@@ -235,13 +273,20 @@ func (s *servers) run(ctx context.Context, cmd *exec.Cmd, shutdown syscall.Signa
 	if err := cmd.Start(); err != nil {
 		return err
 	}
+
 	go func() { // stop waits for this goroutine
 		defer close(p.exited)
 		cmd.Wait()
 	}()
 	s.processes = append(s.processes, p)
+	return p.await(ctx, probe)
+}
+
+// await blocks until probe can connect to the server, or the server has failed to start.
+func (p *process) await(ctx context.Context, probe peer) error {
 	ctx, cancel := context.WithTimeout(ctx, serverTimeout)
 	defer cancel()
+
 	for {
 		c, err := probe.connect(ctx)
 		if err == nil {
@@ -251,9 +296,9 @@ func (s *servers) run(ctx context.Context, cmd *exec.Cmd, shutdown syscall.Signa
 		select {
 		case <-time.After(100 * time.Millisecond):
 		case <-p.exited:
-			return fmt.Errorf("%s exited: %s\n%s", cmd.Path, cmd.ProcessState, p.log.Bytes())
+			return fmt.Errorf("%s exited: %s\n%s", p.cmd.Path, p.cmd.ProcessState, p.log.Bytes())
 		case <-ctx.Done():
-			return fmt.Errorf("%s is not responding: %w", cmd.Path, err)
+			return fmt.Errorf("%s is not responding: %w", p.cmd.Path, err)
 		}
 	}
 }
@@ -264,6 +309,7 @@ func (s *servers) stop() error {
 	for _, c := range s.clusters {
 		errs = append(errs, c.Close())
 	}
+
 	for _, p := range s.processes {
 		p.cmd.Process.Signal(p.shutdown)
 	}
@@ -275,6 +321,7 @@ func (s *servers) stop() error {
 			<-p.exited
 		}
 	}
+
 	for _, dir := range s.dirs {
 		errs = append(errs, os.RemoveAll(dir))
 	}
@@ -287,6 +334,7 @@ func unprivileged(name string) (*syscall.Credential, error) {
 	if os.Getuid() != 0 {
 		return nil, nil
 	}
+
 	u, err := osuser.Lookup(name)
 	if err != nil {
 		return nil, err
@@ -299,12 +347,14 @@ func unprivileged(name string) (*syscall.Credential, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if uid == 0 {
 		return nil, errors.New("PostgreSQL cannot run as root")
 	}
 	return &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}, nil
 }
 
+// attributes returns the command's SysProcAttr, which it creates if necessary.
 func attributes(cmd *exec.Cmd) *syscall.SysProcAttr {
 	if cmd.SysProcAttr == nil {
 		cmd.SysProcAttr = &syscall.SysProcAttr{}

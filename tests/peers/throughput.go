@@ -18,6 +18,7 @@ func pairs(ctx context.Context, peers []peer) error {
 	peers = slices.CompactFunc(slices.Clone(peers), func(a, b peer) bool {
 		return a.library == b.library && a.server.Name == b.server.Name
 	})
+
 	t := table{
 		title: "Uncontended throughput, in acquire/release pairs per second (higher is better)",
 		note: fmt.Sprintf("The goroutines share one client, and each uses a different lock, so the retry interval doesn't apply. Median of %d × %v.",
@@ -26,7 +27,7 @@ func pairs(ctx context.Context, peers []peer) error {
 		omitRetry: true,
 	}
 	for _, n := range []int{1, 16, maxGoroutines} {
-		rates, err := throughput(ctx, peers, 1, n, 0, func(p peer, c *client, i int) lock {
+		rates, err := throughput(ctx, peers, load{clients: 1, goroutines: n}, func(p peer, c *client, i int) lock {
 			return c.newLock(p.key(fmt.Sprint("pairs/", i)))
 		})
 		if err != nil {
@@ -41,8 +42,12 @@ func pairs(ctx context.Context, peers []peer) error {
 // reads measures the throughput of a shared lock. It covers both one client and many, because
 // readers that share a locker client can usually skip the request to etcd.
 func reads(ctx context.Context, peers []peer) error {
-	const readers, hold = 16, time.Millisecond
+	const (
+		readers = 16
+		hold    = time.Millisecond
+	)
 	peers = filter(peers, func(p peer) bool { return p.shared })
+
 	t := table{
 		title: "Shared-lock throughput, in acquire/release pairs per second (higher is better)",
 		note: fmt.Sprintf("%d goroutines hold the same read lock for %v at a time, with no writers. Median of %d × %v.",
@@ -51,7 +56,8 @@ func reads(ctx context.Context, peers []peer) error {
 		omitRetry: true,
 	}
 	for _, n := range []int{1, readers} {
-		rates, err := throughput(ctx, peers, n, readers, hold, func(p peer, c *client, _ int) lock {
+		load := load{clients: n, goroutines: readers, hold: hold}
+		rates, err := throughput(ctx, peers, load, func(p peer, c *client, _ int) lock {
 			return c.newReadLock(p.key("reads"))
 		})
 		if err != nil {
@@ -63,20 +69,32 @@ func reads(ctx context.Context, peers []peer) error {
 	return nil
 }
 
-// throughput returns each peer's median pairs per second, with the goroutines spread over the
-// clients. newLock returns the lock for goroutine i.
-func throughput(ctx context.Context, peers []peer, clients, goroutines int, hold time.Duration, newLock func(p peer, c *client, i int) lock) ([]float64, error) {
-	samples, err := interleave(ctx, peers, clients, throughputRounds(), func(p peer, cs []*client, round int) (float64, error) {
-		locks := make([]lock, goroutines)
+// A load describes the goroutines of a throughput measurement.
+type load struct {
+	clients    int
+	goroutines int           // in total, spread over the clients
+	hold       time.Duration // how long a goroutine keeps its lock each time
+}
+
+// A lockFactory returns the lock for one goroutine.
+type lockFactory func(p peer, c *client, goroutine int) lock
+
+// throughput returns each peer's median pairs per second.
+func throughput(ctx context.Context, peers []peer, load load, newLock lockFactory) ([]float64, error) {
+	sample := func(p peer, clients []*client, round int) (float64, error) {
+		locks := make([]lock, load.goroutines)
 		for i := range locks {
-			locks[i] = newLock(p, cs[i%clients], i)
+			locks[i] = newLock(p, clients[i%load.clients], i)
 		}
+
 		window := throughputWindow()
-		if round == 0 {
-			window /= 3
+		if round == warmUpRound {
+			window /= 3 // the sample is discarded, so it needn't be precise
 		}
-		return cycle(ctx, locks, hold, window)
-	})
+		return cycle(ctx, locks, load.hold, window)
+	}
+
+	samples, err := interleave(ctx, peers, load.clients, throughputRounds(), sample)
 	return percentiles(samples, 50), err
 }
 
@@ -86,36 +104,43 @@ func throughput(ctx context.Context, peers []peer, clients, goroutines int, hold
 // cut at an arbitrary point.
 func cycle(ctx context.Context, locks []lock, hold, window time.Duration) (float64, error) {
 	g, ctx := errgroup.WithContext(ctx)
-	// loop completes at least one pair, and returns the rate.
-	loop := func(l lock, until time.Time) (float64, error) {
-		start := time.Now()
-		for n := 1.0; ; n++ {
-			if err := l.acquire(ctx); err != nil {
-				return 0, fmt.Errorf("acquire: %w", err)
-			}
-			time.Sleep(hold)
-			if err := l.release(ctx); err != nil {
-				return 0, fmt.Errorf("release: %w", err)
-			}
-			if now := time.Now(); now.After(until) {
-				return n / now.Sub(start).Seconds(), nil
-			}
-		}
-	}
-	warm := time.Now().Add(window / 5)
+	rampUp := window / 5
+	warm := time.Now().Add(rampUp)
 	rates := make([]float64, len(locks))
 	for i, l := range locks {
-		g.Go(func() (err error) {
-			if _, err = loop(l, warm); err == nil {
-				rates[i], err = loop(l, warm.Add(window))
+		g.Go(func() error {
+			_, err := cycleUntil(ctx, l, hold, warm)
+			if err != nil {
+				return err
 			}
+			rates[i], err = cycleUntil(ctx, l, hold, warm.Add(window))
 			return err
 		})
 	}
 	err := g.Wait()
+
 	var total float64
-	for _, r := range rates {
-		total += r
+	for _, rate := range rates {
+		total += rate
 	}
 	return total, err
+}
+
+// cycleUntil acquires and releases a lock until the given time, and at least once. It returns the
+// pairs per second.
+func cycleUntil(ctx context.Context, l lock, hold time.Duration, end time.Time) (float64, error) {
+	start := time.Now()
+	for pairs := 1.0; ; pairs++ {
+		if err := l.acquire(ctx); err != nil {
+			return 0, fmt.Errorf("acquire: %w", err)
+		}
+		time.Sleep(hold)
+		if err := l.release(ctx); err != nil {
+			return 0, fmt.Errorf("release: %w", err)
+		}
+
+		if now := time.Now(); now.After(end) {
+			return pairs / now.Sub(start).Seconds(), nil
+		}
+	}
 }
