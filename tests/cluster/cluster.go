@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
+// options are the command's flags; see parseFlags.
 type options struct {
 	members             int
 	etcd                []string
@@ -22,7 +23,7 @@ type options struct {
 	partitions          bool
 	splitHTTP           bool
 	delay               time.Duration
-	flags               []string
+	flags               []string // etcd's own
 }
 
 // A cluster is a set of etcd processes. Only the main goroutine uses it.
@@ -41,15 +42,18 @@ func start(ctx context.Context, opts options) (*cluster, error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
+
+	const maxAttempts = 5
 	for attempt := 1; ; attempt++ {
 		c := &cluster{opts: opts}
 		err := c.up(ctx)
 		if err == nil {
 			return c, nil
 		}
+
 		// Another process may have bound one of the ports since it was found to be free. In that
 		// case, retry with a different block of ports.
-		final := attempt == 5 || !errors.Is(err, errAddressInUse)
+		final := attempt == maxAttempts || !errors.Is(err, errAddressInUse)
 		if final {
 			c.printLogs()
 		}
@@ -60,44 +64,60 @@ func start(ctx context.Context, opts options) (*cluster, error) {
 	}
 }
 
+// up makes one attempt to start the cluster. The caller must call close even if it fails.
 func (c *cluster) up(ctx context.Context) (err error) {
-	if c.dir, err = os.MkdirTemp(c.opts.dir, "locker-cluster-"); err != nil {
+	c.dir, err = os.MkdirTemp(c.opts.dir, "locker-cluster-")
+	if err != nil {
 		return err
 	}
-	if c.ports, err = reservePorts(); err != nil {
+	c.ports, err = reservePorts()
+	if err != nil {
 		return err
 	}
+
 	for i := range c.opts.members {
-		name := fmt.Sprintf("m%d", i)
-		m := &member{
-			name: name,
-			etcd: c.opts.etcd[i%len(c.opts.etcd)],
-			dir:  filepath.Join(c.dir, name),
-		}
-		if m.client, m.admin, m.peer, err = c.ports.three(); err != nil {
+		m, err := c.newMember(i)
+		if err != nil {
 			return err
 		}
-
-		m.metrics = m.admin
-		if c.opts.splitHTTP {
-			m.metrics, err = c.ports.one()
-			if err != nil {
-				return err
-			}
-		}
-
-		m.peerURL = "http://" + m.peer
 		c.members = append(c.members, m)
 	}
 	if c.opts.partitions || c.opts.delay > 0 {
-		if c.fence, err = newFence(c.members, c.opts.delay); err != nil {
+		c.fence, err = newFence(c.members, c.opts.delay)
+		if err != nil {
 			return err
 		}
 	}
+
 	if err := c.launch("new", c.members...); err != nil {
 		return err
 	}
 	return c.await(ctx, c.members...)
+}
+
+// newMember chooses the binary, directory and ports of the member with the given index.
+func (c *cluster) newMember(index int) (m *member, err error) {
+	name := fmt.Sprintf("m%d", index)
+	m = &member{
+		name: name,
+		etcd: c.opts.etcd[index%len(c.opts.etcd)],
+		dir:  filepath.Join(c.dir, name),
+	}
+
+	m.client, m.admin, m.peer, err = c.ports.three()
+	if err != nil {
+		return nil, err
+	}
+	m.peerURL = "http://" + m.peer
+
+	m.metrics = m.admin
+	if c.opts.splitHTTP {
+		m.metrics, err = c.ports.one()
+		if err != nil {
+			return nil, err
+		}
+	}
+	return m, nil
 }
 
 // launch starts the processes of the given members. state is etcd's --initial-cluster-state.
@@ -112,6 +132,7 @@ func (c *cluster) launch(state string, members ...*member) error {
 		"--heartbeat-interval=" + strconv.FormatInt(c.opts.heartbeat.Milliseconds(), 10),
 		"--election-timeout=" + strconv.FormatInt(c.opts.election.Milliseconds(), 10),
 	}, c.opts.flags...)
+
 	for _, m := range members {
 		if err := m.launch(flags); err != nil {
 			return err
@@ -138,33 +159,49 @@ func (c *cluster) await(ctx context.Context, members ...*member) error {
 
 // leader returns the index of the etcd leader. It blocks until a member that is neither frozen nor
 // isolated reports itself as the leader of the highest Raft term.
-func (c *cluster) leader(ctx context.Context) (leader int, err error) {
-	err = poll(ctx, func() (bool, error) {
-		var candidates []*member
-		for i, m := range c.members {
-			if m.running() && !m.frozen && (c.fence == nil || !c.fence.out[i]) {
-				candidates = append(candidates, m)
-			}
-		}
-		results := statuses(ctx, candidates)
-		var term uint64
-		for _, a := range results {
-			if errors.Is(a.err, rpctypes.ErrUserEmpty) {
-				return false, a.err
-			}
-			if a.err != nil {
-				continue
-			}
-			if a.status.RaftTerm > term {
-				term, leader = a.status.RaftTerm, -1
-			}
-			if a.status.RaftTerm == term && a.status.Leader == a.status.Header.MemberId {
-				leader = slices.Index(c.members, a.member)
-			}
-		}
-		return term > 0 && leader >= 0, nil
+func (c *cluster) leader(ctx context.Context) (int, error) {
+	var leader *member
+	err := poll(ctx, func() (found bool, err error) {
+		leader, err = leaderAmong(statuses(ctx, c.reachable()))
+		return leader != nil, err
 	})
-	return leader, err
+	return slices.Index(c.members, leader), err
+}
+
+// reachable returns the members that are running, and neither frozen nor isolated.
+func (c *cluster) reachable() (members []*member) {
+	for i, m := range c.members {
+		isolated := c.fence != nil && c.fence.isolated[i]
+		if m.running() && !m.frozen && !isolated {
+			members = append(members, m)
+		}
+	}
+	return members
+}
+
+// leaderAmong returns the member that reports itself as the leader of the highest Raft term, or nil
+// if none does.
+func leaderAmong(results []statusResult) (*member, error) {
+	var leader *member
+	var term uint64
+	for _, r := range results {
+		if errors.Is(r.err, rpctypes.ErrUserEmpty) {
+			return nil, r.err // authentication is enabled, so asking again won't help
+		}
+		if r.err != nil || r.status.RaftTerm == 0 {
+			continue
+		}
+
+		if r.status.RaftTerm > term {
+			term = r.status.RaftTerm
+			leader = nil // the leader of an earlier term has been deposed
+		}
+		leads := r.status.Leader == r.status.Header.MemberId
+		if leads && r.status.RaftTerm == term {
+			leader = r.member
+		}
+	}
+	return leader, nil
 }
 
 // wipe replaces a stopped member with a new voter or learner that has an empty data directory.
@@ -176,6 +213,7 @@ func (c *cluster) wipe(ctx context.Context, m *member, learner bool) error {
 	if err := c.members[leader].replace(ctx, m.peerURL, learner); err != nil {
 		return fmt.Errorf("replace member %s: %w", m.name, err)
 	}
+
 	if err := os.RemoveAll(m.dir); err != nil {
 		return err
 	}
@@ -185,6 +223,7 @@ func (c *cluster) wipe(ctx context.Context, m *member, learner bool) error {
 	return c.await(ctx, m)
 }
 
+// describe returns the fields of the first line that the command prints.
 func (c *cluster) describe() map[string]any {
 	var endpoints, plaintext, metrics []string
 	var pids []int64
@@ -194,7 +233,14 @@ func (c *cluster) describe() map[string]any {
 		metrics = append(metrics, "http://"+m.metrics)
 		pids = append(pids, m.pid.Load())
 	}
-	return map[string]any{"endpoints": endpoints, "plaintext": plaintext, "metrics": metrics, "pids": pids, "dir": c.dir}
+
+	return map[string]any{
+		"endpoints": endpoints,
+		"plaintext": plaintext,
+		"metrics":   metrics,
+		"pids":      pids,
+		"dir":       c.dir,
+	}
 }
 
 func (c *cluster) printLogs() {
@@ -211,6 +257,7 @@ func (c *cluster) close() error {
 			errs = append(errs, m.kill())
 		}
 	}
+
 	if c.fence != nil {
 		c.fence.close()
 	}

@@ -60,31 +60,41 @@ func main() {
 		etcdmain.Main(append(os.Args[:1], os.Args[2:]...))
 		return
 	}
+
 	// The kernel kills a member when the thread that started it exits (see dieWithParent), so stay
 	// on the main thread, which lives as long as the process.
 	runtime.LockOSThread()
 
+	opts := parseFlags()
+	if err := run(opts); err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+}
+
+func parseFlags() options {
 	var opts options
 	flag.IntVar(&opts.members, "members", 3, "number of members")
-	etcd := flag.String("etcd", cmp.Or(os.Getenv("LOCKER_ETCD"), "self"), "comma-separated etcd binaries, assigned to the members in turn; self is the built-in server")
+	etcd := flag.String("etcd", cmp.Or(os.Getenv("LOCKER_ETCD"), "self"),
+		"comma-separated etcd binaries, assigned to the members in turn; self is the built-in server")
 	flag.StringVar(&opts.dir, "dir", "", "keep data and logs here (default: a temporary directory)")
 	flag.DurationVar(&opts.heartbeat, "heartbeat", 100*time.Millisecond, "heartbeat interval")
 	flag.DurationVar(&opts.election, "election", time.Second, "election timeout")
 	flag.DurationVar(&opts.delay, "delay", 0, "delay peer traffic by this `time` in each direction")
 	flag.BoolVar(&opts.partitions, "partitions", false, "route peer traffic so that isolate and join work")
-	flag.BoolVar(&opts.splitHTTP, "split-http", false, "serve HTTP and gRPC on separate ports, as etcd recommends for production")
+	flag.BoolVar(&opts.splitHTTP, "split-http", false,
+		"serve HTTP and gRPC on separate ports, as etcd recommends for production")
+
 	flag.Usage = func() {
 		fmt.Fprintln(flag.CommandLine.Output(), "Usage: cluster [flags] [-- etcd's own flags]")
 		flag.PrintDefaults()
 		fmt.Fprintln(flag.CommandLine.Output(), "The command then reads lines such as \"kill 0\" from standard input. \"go doc ./cluster\" lists them.")
 	}
 	flag.Parse()
-	opts.etcd, opts.flags = strings.Split(*etcd, ","), flag.Args()
 
-	if err := run(opts); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
-	}
+	opts.etcd = strings.Split(*etcd, ",")
+	opts.flags = flag.Args()
+	return opts
 }
 
 // run starts a cluster, executes the commands on standard input, and shuts the cluster down.
@@ -96,37 +106,55 @@ func run(opts options) error {
 	defer stop()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	lines := make(chan string)
 	go func() { // may run until the process exits, since reading stdin can't be interrupted
 		defer cancel()
-		for in := bufio.NewScanner(os.Stdin); in.Scan(); {
-			select {
-			case lines <- in.Text():
-			case <-ctx.Done():
-				return
-			}
-		}
+		readLines(ctx, lines)
 	}()
 
 	c, err := start(ctx, opts)
 	if err != nil {
 		if ctx.Err() != nil {
-			return nil
+			return nil // told to shut down while starting
 		}
 		return err
 	}
+
+	err = serve(ctx, c, lines)
+	return errors.Join(err, c.close())
+}
+
+// readLines sends the lines of standard input until EOF, or until the context is done.
+func readLines(ctx context.Context, lines chan<- string) {
+	in := bufio.NewScanner(os.Stdin)
+	for in.Scan() {
+		select {
+		case lines <- in.Text():
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// serve describes the cluster, and then responds to commands until the context is done.
+func serve(ctx context.Context, c *cluster, lines <-chan string) error {
 	out := json.NewEncoder(os.Stdout)
-	err = out.Encode(c.describe())
-	for err == nil {
+	if err := out.Encode(c.describe()); err != nil {
+		return err
+	}
+
+	for {
 		select {
 		case line := <-lines:
-			err = out.Encode(execute(ctx, c, line))
-			continue
+			response := execute(ctx, c, line)
+			if err := out.Encode(response); err != nil {
+				return err
+			}
 		case <-ctx.Done():
+			return nil
 		}
-		break
 	}
-	return errors.Join(err, c.close())
 }
 
 // execute runs one command with a timeout, and returns the response to print.
@@ -137,6 +165,7 @@ func execute(ctx context.Context, c *cluster, line string) map[string]any {
 	if err != nil {
 		return map[string]any{"error": err.Error()}
 	}
+
 	if result == nil {
 		result = map[string]any{}
 	}

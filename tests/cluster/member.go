@@ -45,17 +45,18 @@ type member struct {
 // url returns the endpoint for clients. It uses https if the etcd flags enable TLS.
 func (m *member) url(flags []string) string {
 	for _, f := range flags {
-		if name := strings.TrimLeft(f, "-"); strings.HasPrefix(name, "cert-file") || strings.HasPrefix(name, "auto-tls") {
+		name := strings.TrimLeft(f, "-")
+		if strings.HasPrefix(name, "cert-file") || strings.HasPrefix(name, "auto-tls") {
 			return "https://" + m.client
 		}
 	}
 	return "http://" + m.client
 }
 
-// launch starts the member's process. By default, it uses only flags that etcd 3.4 and later
-// support.
-func (m *member) launch(flags []string) error {
-	args := append([]string{
+// commandLine returns how to run the member with additional etcd flags. By default, it uses only
+// flags that etcd 3.4 and later support.
+func (m *member) commandLine(flags []string) (program string, args []string, err error) {
+	args = append([]string{
 		"--name=" + m.name,
 		"--data-dir=" + m.dir,
 		"--listen-client-urls=" + m.url(flags) + ",http://" + m.admin,
@@ -70,19 +71,25 @@ func (m *member) launch(flags []string) error {
 		args = append(args, "--listen-client-http-urls=http://"+m.metrics)
 	}
 
-	program := m.etcd
-	if program == "self" {
-		self, err := os.Executable()
-		if err != nil {
-			return err
-		}
-		program, args = self, append([]string{"member"}, args...)
+	if m.etcd != "self" {
+		return m.etcd, args, nil
+	}
+	self, err := os.Executable()
+	return self, append([]string{"member"}, args...), err
+}
+
+// launch starts the member's process.
+func (m *member) launch(flags []string) error {
+	program, args, err := m.commandLine(flags)
+	if err != nil {
+		return err
 	}
 	log, err := os.OpenFile(m.dir+".log", os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
+
 	cmd := exec.Command(program, args...)
 	cmd.Stdout, cmd.Stderr = log, log
 	// etcd also reads its settings from ETCD_* variables, so don't inherit any.
@@ -91,6 +98,7 @@ func (m *member) launch(flags []string) error {
 	if err := cmd.Start(); err != nil {
 		return fmt.Errorf("start member %s: %w", m.name, err)
 	}
+
 	m.pid.Store(int64(cmd.Process.Pid))
 	exited := make(chan struct{})
 	go func() { // returns when the process exits; cluster.close kills it
@@ -98,13 +106,16 @@ func (m *member) launch(flags []string) error {
 		cmd.Wait()
 		m.pid.Store(0)
 	}()
-	m.cmd, m.exited, m.frozen = cmd, exited, false
+
+	m.cmd = cmd
+	m.exited = exited
+	m.frozen = false
 	return nil
 }
 
 func (m *member) running() bool {
 	if m.exited == nil {
-		return false
+		return false // never launched
 	}
 	select {
 	case <-m.exited:
@@ -139,11 +150,12 @@ func (m *member) exitError() error {
 }
 
 func (m *member) logTail() []byte {
+	const maxBytes = 2000
 	log, err := os.ReadFile(m.dir + ".log")
 	if err != nil {
 		return []byte(err.Error())
 	}
-	return log[max(0, len(log)-2000):]
+	return log[max(0, len(log)-maxBytes):]
 }
 
 // withClient calls f with a client that is connected only to this member.
@@ -153,6 +165,7 @@ func (m *member) withClient(ctx context.Context, f func(context.Context, *client
 		return err
 	}
 	defer cli.Close()
+
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	return f(ctx, cli)
@@ -163,45 +176,70 @@ func (m *member) withClient(ctx context.Context, f func(context.Context, *client
 // been connected for five seconds. etcd can apply a request without responding, so a step counts as
 // done only when the member list reflects it.
 func (m *member) replace(ctx context.Context, peerURL string, learner bool) error {
-	var removed, added bool
-	var last error
+	r := replacement{peerURL: peerURL, learner: learner}
+	var lastErr error
 	err := poll(ctx, func() (bool, error) {
-		last = m.withClient(ctx, func(ctx context.Context, cli *clientv3.Client) error {
-			list, err := cli.MemberList(ctx)
-			if err != nil {
-				return err
-			}
-			i := slices.IndexFunc(list.Members, func(other *pb.Member) bool { return slices.Contains(other.PeerURLs, peerURL) })
-			switch {
-			case i >= 0 && removed:
-				added = true
-			case i >= 0:
-				_, err = cli.MemberRemove(ctx, list.Members[i].ID)
-			case learner:
-				removed = true
-				_, err = cli.MemberAddAsLearner(ctx, []string{peerURL})
-			default:
-				removed = true
-				_, err = cli.MemberAdd(ctx, []string{peerURL})
-			}
-			return err
-		})
-		return added, nil
+		lastErr = m.withClient(ctx, r.advance)
+		return r.added, nil
 	})
 	if err != nil {
-		return errors.Join(err, last)
+		return errors.Join(err, lastErr)
 	}
 	return nil
+}
+
+// A replacement is the progress of one call to [member.replace].
+type replacement struct {
+	peerURL string
+	learner bool
+
+	removed bool // the old member has left the member list
+	added   bool // the new member has appeared in it
+}
+
+// advance reads the member list, and requests the next step if there is one.
+func (r *replacement) advance(ctx context.Context, cli *clientv3.Client) error {
+	list, err := cli.MemberList(ctx)
+	if err != nil {
+		return err
+	}
+	i := slices.IndexFunc(list.Members, func(m *pb.Member) bool { return slices.Contains(m.PeerURLs, r.peerURL) })
+	listed := i >= 0
+
+	if listed && r.removed {
+		r.added = true
+		return nil
+	}
+	if listed { // still the old member
+		_, err = cli.MemberRemove(ctx, list.Members[i].ID)
+		return err
+	}
+
+	r.removed = true
+	add := cli.MemberAdd
+	if r.learner {
+		add = cli.MemberAddAsLearner
+	}
+	_, err = add(ctx, []string{r.peerURL})
+	return err
 }
 
 // ready reports whether the member responds and has a leader. If authentication is enabled, the
 // status isn't available, so ready reports only whether the member responds.
 func (m *member) ready(ctx context.Context) bool {
-	a := statuses(ctx, []*member{m})[0]
-	if a.err != nil {
-		return errors.Is(a.err, rpctypes.ErrUserEmpty)
+	status, err := m.status(ctx)
+	if err != nil {
+		return errors.Is(err, rpctypes.ErrUserEmpty)
 	}
-	return a.status.Leader != 0
+	return status.Leader != 0
+}
+
+func (m *member) status(ctx context.Context) (status *clientv3.StatusResponse, err error) {
+	err = m.withClient(ctx, func(ctx context.Context, cli *clientv3.Client) (err error) {
+		status, err = cli.Status(ctx, "http://"+m.admin)
+		return err
+	})
+	return status, err
 }
 
 type statusResult struct {
@@ -213,16 +251,13 @@ type statusResult struct {
 // statuses requests the status of the members concurrently.
 func statuses(ctx context.Context, members []*member) []statusResult {
 	results := make([]statusResult, len(members))
-	var all sync.WaitGroup
+	var requests sync.WaitGroup
 	for i, m := range members {
-		all.Go(func() {
-			results[i].member = m
-			results[i].err = m.withClient(ctx, func(ctx context.Context, cli *clientv3.Client) (err error) {
-				results[i].status, err = cli.Status(ctx, "http://"+m.admin)
-				return err
-			})
+		requests.Go(func() {
+			status, err := m.status(ctx)
+			results[i] = statusResult{member: m, status: status, err: err}
 		})
 	}
-	all.Wait()
+	requests.Wait()
 	return results
 }

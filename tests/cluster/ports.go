@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	blockSize  = 32 // ports that one cluster may use
-	maxMembers = (blockSize - 1) / 3
+	blockSize  = 32                  // ports that one cluster may use
+	maxMembers = (blockSize - 1) / 3 // one port reserves the block, and each member needs three
 	firstPort  = 10000
 )
 
@@ -18,26 +18,37 @@ const (
 // ports still free when it restarts. A listener on the first port reserves the block.
 type ports struct {
 	guard net.Listener
-	next  int
+	next  int // the first port that hasn't been tried
+	end   int // the first port after the block
 }
 
+// reservePorts reserves the first free block, starting from a random one.
 func reservePorts() (*ports, error) {
-	var low int
-	if s, err := os.ReadFile("/proc/sys/net/ipv4/ip_local_port_range"); err == nil {
-		fmt.Sscan(string(s), &low)
-	}
-	if low < firstPort+blockSize {
-		low = 32768
-	}
-	blocks := (low - firstPort) / blockSize
+	blocks := (firstEphemeralPort() - firstPort) / blockSize
 	start := rand.IntN(blocks)
 	for i := range blocks {
-		first := firstPort + (start+i)%blocks*blockSize
-		if guard, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", first)); err == nil {
-			return &ports{guard: guard, next: first + 1}, nil
+		block := (start + i) % blocks
+		first := firstPort + block*blockSize
+		guard, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", first))
+		if err == nil {
+			return &ports{guard: guard, next: first + 1, end: first + blockSize}, nil
 		}
 	}
 	return nil, errors.New("no free ports")
+}
+
+// firstEphemeralPort returns the start of the kernel's ephemeral range.
+func firstEphemeralPort() int {
+	const linuxDefault = 32768
+
+	var port int
+	if s, err := os.ReadFile("/proc/sys/net/ipv4/ip_local_port_range"); err == nil {
+		fmt.Sscan(string(s), &port)
+	}
+	if port < firstPort+blockSize {
+		return linuxDefault // the range is unknown, or leaves no room for a block
+	}
+	return port
 }
 
 // three returns the next three free addresses in the block, which is what one member needs.
@@ -54,11 +65,12 @@ func (p *ports) three() (a, b, c string, err error) {
 
 // one returns the next free address in the block.
 func (p *ports) one() (string, error) {
-	for p.next%blockSize != firstPort%blockSize {
+	for p.next < p.end {
 		addr := fmt.Sprintf("127.0.0.1:%d", p.next)
 		p.next++
 
-		if l, err := net.Listen("tcp", addr); err == nil {
+		l, err := net.Listen("tcp", addr)
+		if err == nil {
 			l.Close()
 			return addr, nil
 		}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"strings"
 	"syscall"
 	"testing"
 
@@ -38,12 +37,15 @@ func TestMembersExit(t *testing.T) {
 			out, err := cmd.StdoutPipe()
 			require.NoError(t, err)
 			require.NoError(t, cmd.Start())
+
 			var started struct{ PIDs []int }
 			require.NoError(t, json.NewDecoder(out).Decode(&started))
 			require.Len(t, started.PIDs, 1)
 			require.True(t, running(started.PIDs[0]))
+
 			require.NoError(t, end(cmd, in.Close))
 			cmd.Wait()
+
 			etcdtest.Eventually(t, "the member has exited", func() bool { return !running(started.PIDs[0]) })
 		})
 	}
@@ -56,6 +58,6 @@ func running(pid int) bool {
 	if err != nil {
 		return false
 	}
-	state := stat[strings.LastIndexByte(string(stat), ')')+2]
+	state := stateOf(stat)
 	return state != 'Z' && state != 'X'
 }
