@@ -19,11 +19,13 @@ func hold(endpoints []string, name string) error {
 	if err != nil {
 		return err
 	}
+
 	report := client.Lock(name, "holder", nil)
 	if report.Msg != locker.Success {
 		return errors.Join(fmt.Errorf("lock: %s", report.Msg), report.Err, client.Close())
 	}
 	fmt.Println(report.Token)
+
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return errors.Join(err, client.Close())
 }
@@ -35,9 +37,10 @@ func startHolder(ctx context.Context, endpoints string, name string) (*exec.Cmd,
 	if err != nil {
 		return nil, 0, err
 	}
+
 	cmd := exec.CommandContext(ctx, self, "holder", endpoints, name)
 	cmd.Stderr = os.Stderr
-	if _, err := cmd.StdinPipe(); err != nil {
+	if _, err := cmd.StdinPipe(); err != nil { // stays open until Wait, or until the demo exits
 		return nil, 0, err
 	}
 	stdout, err := cmd.StdoutPipe()
@@ -47,10 +50,13 @@ func startHolder(ctx context.Context, endpoints string, name string) (*exec.Cmd,
 	if err := cmd.Start(); err != nil {
 		return nil, 0, err
 	}
+
 	var token int64
 	if _, err := fmt.Fscan(stdout, &token); err != nil {
 		cmd.Process.Kill()
-		return nil, 0, errors.Join(fmt.Errorf("the child process did not acquire the lock: %w", err), cmd.Wait())
+		exitErr := cmd.Wait()
+		err = fmt.Errorf("the child process did not acquire the lock: %w", err)
+		return nil, 0, errors.Join(err, exitErr)
 	}
 	return cmd, token, nil
 }

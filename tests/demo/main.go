@@ -17,10 +17,11 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 const (
@@ -41,9 +42,13 @@ cluster, and verifies each step. It exits with status 1 if a check fails.
 
 func main() {
 	if len(os.Args) == 4 && os.Args[1] == "holder" {
-		exit(hold(strings.Split(os.Args[2], ","), os.Args[3]))
+		endpoints := strings.Split(os.Args[2], ",")
+		name := os.Args[3]
+		exit(hold(endpoints, name))
 	}
-	endpoints := flag.String("endpoints", "", "comma-separated `addresses` of an existing etcd cluster (default: start a temporary cluster)")
+
+	endpoints := flag.String("endpoints", "",
+		"comma-separated `addresses` of an existing etcd cluster (default: start a temporary cluster)")
 	flag.Usage = func() {
 		fmt.Fprint(os.Stderr, usage)
 		flag.PrintDefaults()
@@ -52,9 +57,11 @@ func main() {
 	if flag.NArg() > 0 {
 		exit(fmt.Errorf("unexpected argument %q", flag.Arg(0)))
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	exit(run(ctx, strings.FieldsFunc(*endpoints, func(r rune) bool { return r == ',' })))
+	addresses := strings.FieldsFunc(*endpoints, func(r rune) bool { return r == ',' })
+	exit(run(ctx, addresses))
 }
 
 func exit(err error) {
@@ -72,31 +79,39 @@ type demo struct {
 	endpoints []string
 	etcd      *clientv3.Client // for inspecting keys directly
 	a, b      locker.Client
-	prefix    string // prepended to every lock name
-	tokens    []int64
+	prefix    string  // prepended to every lock name
+	tokens    []int64 // the fencing tokens of all acquisitions, in order
 }
 
 // run plays the scenes in order and stops at the first failed check.
 func run(ctx context.Context, endpoints []string) (err error) {
-	d := &demo{endpoints: endpoints, prefix: fmt.Sprintf("locker-demo-%d-%d/", os.Getpid(), time.Now().UnixNano())}
+	d := &demo{
+		endpoints: endpoints,
+		prefix:    fmt.Sprintf("locker-demo-%d-%d/", os.Getpid(), time.Now().UnixNano()),
+	}
 	if len(endpoints) == 0 {
 		fmt.Println("Starting a three-member etcd cluster. The first run builds etcd, which takes a minute or two.")
-		if d.cluster, err = etcdtest.Start(ctx, etcdtest.Options{Members: 3}); err != nil {
+		d.cluster, err = etcdtest.Start(ctx, etcdtest.Options{Members: 3})
+		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, d.cluster.Close()) }()
 		d.endpoints = d.cluster.Endpoints()
 	}
+
 	d.began = time.Now()
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 
-	if d.etcd, err = clientv3.New(clientv3.Config{Endpoints: d.endpoints, Logger: zap.NewNop()}); err != nil {
+	d.etcd, err = clientv3.New(clientv3.Config{Endpoints: d.endpoints, Logger: zap.NewNop()})
+	if err != nil {
 		return err
 	}
 	defer d.etcd.Close()
+
 	for _, client := range []*locker.Client{&d.a, &d.b} {
-		if *client, err = locker.New(d.endpoints, timeout, ttl, ctx); err != nil {
+		*client, err = locker.New(d.endpoints, timeout, ttl, ctx)
+		if err != nil {
 			return err
 		}
 		defer client.Close()
@@ -104,7 +119,13 @@ func run(ctx context.Context, endpoints []string) (err error) {
 	d.say("clients A and B are connected to etcd at %s", strings.Join(d.endpoints, ", "))
 
 	for _, scene := range []func(context.Context) error{
-		d.mutualExclusion, d.release, d.handoff, d.holderKilled, d.memberKilled, d.tokensIncrease, d.nothingLeft,
+		d.mutualExclusion,
+		d.release,
+		d.handoff,
+		d.holderKilled,
+		d.memberKilled,
+		d.tokensIncrease,
+		d.nothingLeft,
 	} {
 		if err := scene(ctx); err != nil {
 			return fmt.Errorf("after %.1f s: %w", time.Since(d.began).Seconds(), err)

@@ -8,8 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/PumpkinSeed/locker"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
 )
 
 func (d *demo) mutualExclusion(context.Context) error {
@@ -21,6 +22,7 @@ func (d *demo) mutualExclusion(context.Context) error {
 	if err := d.contend("B", d.b, name); err != nil {
 		return err
 	}
+
 	d.say("locks are not reentrant, so even A cannot acquire it a second time")
 	return d.contend("A", d.a, name)
 }
@@ -29,34 +31,51 @@ func (d *demo) mutualExclusion(context.Context) error {
 func (d *demo) release(ctx context.Context) error {
 	scene("Watch: B watches the lock while A releases it in three different ways")
 	name := d.prefix + "orders"
-	values, stop, ended := make(chan string), make(chan bool), make(chan error, 1)
-	go func() { ended <- d.b.Watch(name, values, stop) }()
-	sees := func(want string, since time.Time) error {
-		select {
-		case value := <-values:
-			if value != want {
-				return fmt.Errorf("client B saw %q, want %q", value, want)
-			}
-			if want == "" {
-				d.say("B sees that the lock is free (%s)", took(since))
-				return d.free(name)
-			}
-			d.say("B sees that %s holds the lock (%s)", value, took(since))
-			return nil
-		case err := <-ended:
-			return fmt.Errorf("client B's Watch returned early: %w", err)
-		case <-ctx.Done():
-			return fmt.Errorf("client B saw no change, want %q: %w", want, ctx.Err())
-		}
-	}
-	if err := sees("A", time.Now()); err != nil {
+
+	w := watch{name: name, values: make(chan string), ended: make(chan error, 1)}
+	stop := make(chan bool)
+	go func() { w.ended <- d.b.Watch(name, w.values, stop) }()
+	if err := d.sees(ctx, w, "A", time.Now()); err != nil {
 		return err
 	}
-	for i, way := range []struct {
-		what string
-		do   func(quit chan bool) error
-	}{
-		{"A calls Unlock", func(chan bool) error { return d.a.Unlock(name, nil) }},
+
+	for i, way := range d.waysToRelease(ctx, name) {
+		quit := make(chan bool)
+		if i > 0 { // the previous way has released the lock
+			began := time.Now()
+			if _, err := d.acquire("A", d.a, name, quit); err != nil {
+				return err
+			}
+			if err := d.sees(ctx, w, "A", began); err != nil {
+				return err
+			}
+		}
+
+		began := time.Now()
+		d.say("%s", way.what)
+		if err := way.release(quit); err != nil {
+			return err
+		}
+		if err := d.sees(ctx, w, "", began); err != nil {
+			return err
+		}
+	}
+
+	close(stop)
+	return <-w.ended
+}
+
+// A way is how A releases its lock, given the quit channel that it passed to Lock.
+type way struct {
+	what    string
+	release func(quit chan bool) error
+}
+
+func (d *demo) waysToRelease(ctx context.Context, name string) []way {
+	return []way{
+		{"A calls Unlock", func(chan bool) error {
+			return d.a.Unlock(name, nil)
+		}},
 		{"A sends on its quit channel", func(quit chan bool) error {
 			select {
 			case quit <- true:
@@ -65,29 +84,40 @@ func (d *demo) release(ctx context.Context) error {
 				return fmt.Errorf("nothing received from the quit channel: %w", ctx.Err())
 			}
 		}},
-		{"A closes its quit channel", func(quit chan bool) error { close(quit); return nil }},
-	} {
-		quit := make(chan bool)
-		if i > 0 {
-			began := time.Now()
-			if _, err := d.acquire("A", d.a, name, quit); err != nil {
-				return err
-			}
-			if err := sees("A", began); err != nil {
-				return err
-			}
-		}
-		began := time.Now()
-		d.say("%s", way.what)
-		if err := way.do(quit); err != nil {
-			return err
-		}
-		if err := sees("", began); err != nil {
-			return err
-		}
+		{"A closes its quit channel", func(quit chan bool) error {
+			close(quit)
+			return nil
+		}},
 	}
-	close(stop)
-	return <-ended
+}
+
+// A watch is B's running call to Watch.
+type watch struct {
+	name   string
+	values chan string
+	ended  chan error // receives the call's result
+}
+
+// sees checks that the next value of a watch is want, which is "" for a free lock.
+func (d *demo) sees(ctx context.Context, w watch, want string, since time.Time) error {
+	var value string
+	select {
+	case value = <-w.values:
+	case err := <-w.ended:
+		return fmt.Errorf("client B's Watch returned early: %w", err)
+	case <-ctx.Done():
+		return fmt.Errorf("client B saw no change, want %q: %w", want, ctx.Err())
+	}
+	if value != want {
+		return fmt.Errorf("client B saw %q, want %q", value, want)
+	}
+
+	if want == "" {
+		d.say("B sees that the lock is free (%s)", took(since))
+		return d.free(w.name)
+	}
+	d.say("B sees that %s holds the lock (%s)", value, took(since))
+	return nil
 }
 
 func (d *demo) handoff(ctx context.Context) error {
@@ -97,6 +127,7 @@ func (d *demo) handoff(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	queue := d.etcd.Watch(ctx, name+"/", clientv3.WithPrefix(), clientv3.WithRev(old.Token+1))
 	reports := make(chan locker.Report, 1)
 	go func() { reports <- d.b.LockWait(ctx, name, "B", nil) }()
@@ -104,7 +135,8 @@ func (d *demo) handoff(ctx context.Context) error {
 	if !ok || resp.Err() != nil || len(resp.Events) == 0 {
 		return fmt.Errorf("client B did not join the queue: %w", errors.Join(resp.Err(), ctx.Err()))
 	}
-	d.say("B calls LockWait and joins the queue (etcd key %q)", strings.TrimPrefix(string(resp.Events[0].Kv.Key), d.prefix))
+	entry := strings.TrimPrefix(string(resp.Events[0].Kv.Key), d.prefix)
+	d.say("B calls LockWait and joins the queue (etcd key %q)", entry)
 
 	began := time.Now()
 	if err := d.a.Unlock(name, nil); err != nil {
@@ -117,21 +149,32 @@ func (d *demo) handoff(ctx context.Context) error {
 	d.tokens = append(d.tokens, report.Token)
 	d.say("A calls Unlock, which hands the lock to B with fencing token %d (%s)", report.Token, took(began))
 
-	for _, write := range []struct {
-		who  string
-		r    locker.Report
-		want bool
-	}{{"B's current", report, true}, {"A's stale", old, false}} {
-		resp, err := d.etcd.Txn(ctx).If(write.r.Guard()).Then(clientv3.OpGet(name)).Commit()
-		if err != nil {
-			return err
-		}
-		if resp.Succeeded != write.want {
-			return fmt.Errorf("transaction guarded by %s token %d: Succeeded = %t, want %t", write.who, write.r.Token, resp.Succeeded, write.want)
-		}
-		d.say("an etcd transaction guarded by %s token %d %s", write.who, write.r.Token, map[bool]string{true: "succeeds", false: "is rejected"}[write.want])
+	if err := d.guard(ctx, "B's current", name, report, true /* succeeds */); err != nil {
+		return err
+	}
+	if err := d.guard(ctx, "A's stale", name, old, false /* succeeds */); err != nil {
+		return err
 	}
 	return d.b.Unlock(name, nil)
+}
+
+// guard checks the outcome of a transaction that is guarded by the report's fencing token.
+func (d *demo) guard(ctx context.Context, whose, name string, report locker.Report, succeeds bool) error {
+	resp, err := d.etcd.Txn(ctx).If(report.Guard()).Then(clientv3.OpGet(name)).Commit()
+	if err != nil {
+		return err
+	}
+	if resp.Succeeded != succeeds {
+		return fmt.Errorf("transaction guarded by %s token %d: Succeeded = %t, want %t",
+			whose, report.Token, resp.Succeeded, succeeds)
+	}
+
+	outcome := "is rejected"
+	if succeeds {
+		outcome = "succeeds"
+	}
+	d.say("an etcd transaction guarded by %s token %d %s", whose, report.Token, outcome)
+	return nil
 }
 
 func (d *demo) holderKilled(ctx context.Context) error {
@@ -146,6 +189,7 @@ func (d *demo) holderKilled(ctx context.Context) error {
 		holder.Wait() // always fails with "signal: killed"
 	})
 	defer kill()
+
 	d.tokens = append(d.tokens, token)
 	granted, err := d.grantedTTL(ctx, name)
 	if err != nil {
@@ -155,6 +199,7 @@ func (d *demo) holderKilled(ctx context.Context) error {
 	if err := d.contend("B", d.b, name); err != nil {
 		return err
 	}
+
 	began := time.Now()
 	kill()
 	d.say("process %d is killed with SIGKILL, and B calls LockWait", holder.Process.Pid)
@@ -162,8 +207,10 @@ func (d *demo) holderKilled(ctx context.Context) error {
 	if report.Msg != locker.Success {
 		return fmt.Errorf("client B did not acquire the killed process's lock: %s", describe(report))
 	}
+
+	const slack = 2 * time.Second // for etcd to revoke the expired lease, and for B to notice
 	waited := time.Since(began)
-	if waited > granted+2*time.Second {
+	if waited > granted+slack {
 		return fmt.Errorf("the killed process's lock was released after %s, but its TTL is %s", waited, granted)
 	}
 	d.tokens = append(d.tokens, report.Token)
@@ -180,6 +227,7 @@ func (d *demo) grantedTTL(ctx context.Context, key string) (time.Duration, error
 	if len(found.Kvs) == 0 {
 		return 0, fmt.Errorf("key %q not found in etcd", key)
 	}
+
 	lease, err := d.etcd.TimeToLive(ctx, clientv3.LeaseID(found.Kvs[0].Lease))
 	if err != nil {
 		return 0, err
@@ -192,12 +240,14 @@ func (d *demo) memberKilled(ctx context.Context) error {
 		scene("etcd failover: skipped, because the demo only kills members of a cluster that it started")
 		return nil
 	}
+
 	scene("etcd failover: a lock survives the loss of the etcd leader")
 	name := d.prefix + "orders"
 	report, err := d.acquire("A", d.a, name, nil)
 	if err != nil {
 		return err
 	}
+
 	leader, err := d.cluster.Leader()
 	if err != nil {
 		return err
@@ -205,14 +255,17 @@ func (d *demo) memberKilled(ctx context.Context) error {
 	if err := d.cluster.Kill(leader); err != nil {
 		return err
 	}
-	const while = (ttl + 1) * time.Second
-	d.say("the etcd leader (member %d) is killed with SIGKILL; waiting %s, longer than the %ds TTL", leader, while, ttl)
+
+	const wait = (ttl + 1) * time.Second
+	d.say("the etcd leader (member %d) is killed with SIGKILL; waiting %s, longer than the %ds TTL",
+		leader, wait, ttl)
 	select {
-	case <-time.After(while):
+	case <-time.After(wait):
 	case <-report.Done:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	if !report.Held() {
 		return errors.New("client A lost the lock")
 	}
@@ -220,6 +273,7 @@ func (d *demo) memberKilled(ctx context.Context) error {
 	if err := d.contend("B", d.b, name); err != nil {
 		return err
 	}
+
 	if err := d.a.Unlock(name, nil); err != nil {
 		return err
 	}
@@ -237,7 +291,9 @@ func (d *demo) tokensIncrease(context.Context) error {
 			return fmt.Errorf("fencing tokens are not strictly increasing: %d", d.tokens)
 		}
 	}
-	d.say("%s", strings.ReplaceAll(strings.Trim(fmt.Sprint(d.tokens), "[]"), " ", " < "))
+
+	list := strings.Trim(fmt.Sprint(d.tokens), "[]")
+	d.say("%s", strings.ReplaceAll(list, " ", " < "))
 	return nil
 }
 
@@ -246,6 +302,7 @@ func (d *demo) nothingLeft(ctx context.Context) error {
 	if err := errors.Join(d.a.Close(), d.b.Close()); err != nil {
 		return err
 	}
+
 	found, err := d.etcd.Get(ctx, d.prefix, clientv3.WithPrefix(), clientv3.WithCountOnly())
 	if err != nil {
 		return err
