@@ -57,16 +57,19 @@ var (
 )
 
 func main() {
+	flag.Parse()
 	run := runAll
-	if flag.Parse(); *endpoints != "" {
+	if *endpoints != "" {
 		run = hold
 	}
+
 	if err := run(context.Background()); err != nil {
 		fmt.Fprintln(os.Stderr, "busy:", err)
 		os.Exit(1)
 	}
 }
 
+// runAll starts a cluster and the starved processes, and judges their outcomes.
 func runAll(ctx context.Context) (err error) {
 	self, err := os.Executable()
 	if err != nil {
@@ -78,7 +81,11 @@ func runAll(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, cluster.Close()) }()
 
-	args := []string{"-for", length.String(), "-goroutines", fmt.Sprint(*goroutines), "-hold", strings.Join(cluster.Endpoints(), ",")}
+	args := []string{
+		"-for", length.String(),
+		"-goroutines", fmt.Sprint(*goroutines),
+		"-hold", strings.Join(cluster.Endpoints(), ","),
+	}
 	outcomes := make([]outcome, *processes)
 	var failed atomic.Int64
 	syncutil.For(*processes, *processes, func(i int) {
@@ -92,6 +99,7 @@ func runAll(ctx context.Context) (err error) {
 			failed.Add(1)
 		}
 	})
+
 	if n := failed.Load(); n > 0 {
 		return fmt.Errorf("%d of %d processes failed", n, *processes)
 	}
@@ -116,6 +124,7 @@ func judge(outcomes []outcome) error {
 	return nil
 }
 
+// hold is the main function of a starved process. It prints an outcome if it keeps its lock.
 func hold(ctx context.Context) error {
 	var keepalives sendTimer
 	config := clientv3.Config{Endpoints: strings.Split(*endpoints, ","), DialOptions: keepalives.dialOptions()}
@@ -123,26 +132,39 @@ func hold(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	report := client.Lock(fmt.Sprint("busy-", os.Getpid()), locker.DefaultValue, nil)
 	if report.Err != nil {
 		return report.Err
 	}
 
+	saturateCPUs()
+
+	const sampleInterval = ttl * time.Second / 100
+	margin := report.Remaining()
+	began := time.Now()
+	for time.Since(began) < *length {
+		if err := report.Cause(); err != nil {
+			return fmt.Errorf("after %v: %w", time.Since(began).Round(time.Second), err)
+		}
+		margin = min(margin, report.Remaining())
+		time.Sleep(sampleInterval)
+	}
+
+	return json.NewEncoder(os.Stdout).Encode(outcome{
+		Margin:  margin,
+		Sent:    keepalives.sent.Load(),
+		Delayed: keepalives.delayed.Load(),
+	})
+}
+
+// saturateCPUs starts the busy goroutines, which run until the process exits.
+func saturateCPUs() {
 	var work atomic.Int64
 	for range *goroutines * runtime.GOMAXPROCS(0) {
-		go func() { // runs until the process exits
+		go func() {
 			for work.Add(1) != 0 {
 			}
 		}()
 	}
-
-	least := report.Remaining()
-	for began := time.Now(); time.Since(began) < *length; time.Sleep(ttl * time.Second / 100) {
-		if err := report.Cause(); err != nil {
-			return fmt.Errorf("after %v: %w", time.Since(began).Round(time.Second), err)
-		}
-		least = min(least, report.Remaining())
-	}
-
-	return json.NewEncoder(os.Stdout).Encode(outcome{Margin: least, Sent: keepalives.sent.Load(), Delayed: keepalives.delayed.Load()})
 }

@@ -22,7 +22,10 @@ func (t *sendTimer) dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{grpc.WithChainStreamInterceptor(t.openStream), grpc.WithContextDialer(t.dial)}
 }
 
-func (t *sendTimer) openStream(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+func (t *sendTimer) openStream(
+	ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string,
+	open grpc.Streamer, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
 	stream, err := open(ctx, desc, cc, method, opts...)
 	if err != nil || !strings.HasSuffix(method, "/LeaseKeepAlive") {
 		return stream, err
@@ -38,6 +41,7 @@ func (t *sendTimer) dial(ctx context.Context, address string) (net.Conn, error) 
 	return timedConn{conn, t}, nil
 }
 
+// A timedStream starts the timer when it is given a keepalive.
 type timedStream struct {
 	grpc.ClientStream
 	timer *sendTimer
@@ -48,13 +52,15 @@ func (s timedStream) SendMsg(m any) error {
 	return s.ClientStream.SendMsg(m)
 }
 
+// A timedConn stops the timer when it writes.
 type timedConn struct {
 	net.Conn
 	timer *sendTimer
 }
 
 func (c timedConn) Write(p []byte) (int, error) {
-	if queued := c.timer.queued.Swap(nil); queued != nil {
+	queued := c.timer.queued.Swap(nil)
+	if queued != nil {
 		c.timer.sent.Add(1)
 		if time.Since(*queued) > maxSendDelay {
 			c.timer.delayed.Add(1)
