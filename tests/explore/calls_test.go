@@ -161,7 +161,7 @@ func quit(u *user) {
 			u.checkQuit(first, other)
 		case <-time.After(grace):
 			if first.Held() && other.Held() {
-				u.fail("%s: no goroutine received from the quit channel", u.name)
+				u.broken("%s: no goroutine received from the quit channel", u.name)
 			}
 		}
 	}
@@ -177,10 +177,10 @@ func (u *user) checkQuit(first, other locker.Report) {
 	case <-first.Done:
 	case <-other.Done:
 	case <-time.After(grace):
-		u.fail("%s: a value on the quit channel released no lock", u.name)
+		u.broken("%s: a value on the quit channel released no lock", u.name)
 	}
 	if errors.Is(first.Cause(), locker.ErrReleased) && errors.Is(other.Cause(), locker.ErrReleased) {
-		u.fail("%s: a value on the quit channel released both locks", u.name)
+		u.broken("%s: a value on the quit channel released both locks", u.name)
 	}
 }
 
@@ -193,7 +193,7 @@ func share(u *user) {
 		u.end(h)
 		return nil
 	})
-	u.returned(true, u.unless(err))
+	u.returned(true, u.ignoreCanceled(err))
 }
 
 // participation is how long the first replica stays in Schedule or Share, which is long enough for
@@ -212,8 +212,8 @@ func (u *user) giveUpLater(finished <-chan struct{}) {
 	u.giveUp()
 }
 
-// unless returns err, unless it is the error of the user's own context.
-func (u *user) unless(err error) error {
+// ignoreCanceled returns err, unless it is the error of the user's own context.
+func (u *user) ignoreCanceled(err error) error {
 	if u.ctx.Err() != nil && errors.Is(err, u.ctx.Err()) {
 		return nil
 	}
@@ -224,7 +224,7 @@ func (u *user) unless(err error) error {
 func schedule(u *user) {
 	go u.giveUpLater(u.finished)
 	err := u.client.Schedule(u.ctx, lock, u.name, hourly{}, func(ctx context.Context, tick time.Time, _ int64) error { return u.runJob(ctx, tick) })
-	u.returned(true, u.unless(err))
+	u.returned(true, u.ignoreCanceled(err))
 }
 
 type hourly struct{}

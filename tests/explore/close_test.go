@@ -25,7 +25,7 @@ func (c *client) checkClosed(err error, took time.Duration) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for key, kv := range c.keys {
-		if err == nil && c.worst < late && c.restores == 0 && c.owners[kv.Lease] == c.name && !c.mayLeave(kv.Lease) {
+		if err == nil && c.worst < late && c.restores == 0 && c.owners[kv.Lease] == c.name && !c.mayLeaveLocked(kv.Lease) {
 			c.broken("client %s is closed but left the key %s behind", c.name, key)
 		}
 	}
@@ -48,7 +48,7 @@ func (c *client) checkLeases() {
 	}
 	c.leasesChecked = true
 	for _, l := range resp.Leases {
-		if c.owners[l.ID] == c.name && !c.lateGrants[l.ID] && !c.mayLeave(l.ID) {
+		if c.owners[l.ID] == c.name && !c.lateGrants[l.ID] && !c.mayLeaveLocked(l.ID) {
 			c.broken("client %s is closed but left a lease behind", c.name)
 		}
 	}

@@ -21,7 +21,7 @@ func yielding(acquire func(u *user) locker.Report) func(*user) {
 		u.mu.Lock()
 		h.contended, h.watchedSince = contended, time.Now()
 		u.mu.Unlock()
-		release := u.add(&event{text: u.name + " releases the lock", client: number(u.client.name), turn: ends})
+		release := u.add(&event{text: u.name + " releases the lock", client: clientIndex(u.client.name), turn: ends})
 		select {
 		case <-contended:
 			h.checkSignal()
@@ -49,9 +49,9 @@ func (h *hold) checkSignal() {
 	explains := func(u *user) bool {
 		// TryWrite counts because it may hold the door briefly.
 		queues := u.waits && !u.polls || u.call.name == "Briefly" || u.call.name == "TryWrite"
-		return h.conflicts(u) && queues && u.called > 0 && (u.ended == 0 || u.ended >= h.began || u.isAffected())
+		return h.conflicts(u) && queues && u.called > 0 && (u.ended == 0 || u.ended >= h.began || u.isAffectedLocked())
 	}
-	if !slices.ContainsFunc(h.users, explains) && len(h.taken) == 0 && h.restores == 0 && !h.isAffected() {
+	if !slices.ContainsFunc(h.users, explains) && len(h.taken) == 0 && h.restores == 0 && !h.isAffectedLocked() {
 		h.broken("%s was notified of a waiter, but no one was waiting", h.name)
 	}
 }
@@ -63,21 +63,21 @@ func (h *hold) checkNoSignal(release *event) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if !release.moved && h.worst < idle && !h.disturbed && !delayed {
-		h.checkWaiters(0)
+		h.checkWaitersLocked(0)
 	}
 }
 
-// checkWaiters checks that Contended is closed once a conflicting caller has waited for the
+// checkWaitersLocked checks that Contended is closed once a conflicting caller has waited for the
 // duration most since the last fault. It is skipped if an external writer removed the holder's key,
 // or recently removed any key. The caller must hold mu.
-func (h *hold) checkWaiters(most time.Duration) {
+func (h *hold) checkWaitersLocked(most time.Duration) {
 	// The removed key may have been the waiter's.
-	unnoticed := func(t taken) bool { return time.Since(t.at) <= h.notice()+most }
-	if h.contended == nil || syncutil.Closed(h.contended) || h.wasTaken() != nil || slices.ContainsFunc(h.taken, unnoticed) {
+	unnoticed := func(t taken) bool { return time.Since(t.at) <= h.noticeLocked()+most }
+	if h.contended == nil || syncutil.Closed(h.contended) || h.removalLocked() != nil || slices.ContainsFunc(h.taken, unnoticed) {
 		return
 	}
 	for _, u := range h.users {
-		if waited := min(time.Since(u.since), time.Since(h.watchedSince), time.Since(h.calm)); h.conflicts(u) && u.isWaiting() && waited >= most {
+		if waited := min(time.Since(u.since), time.Since(h.watchedSince), time.Since(h.calm)); h.conflicts(u) && u.isWaitingLocked() && waited >= most {
 			h.contended = nil
 			h.broken("%s was not notified that %s has been waiting for %v", h.name, u.name, waited)
 		}

@@ -41,7 +41,7 @@ func detachAndRelease(u *user) {
 		err := h.byToken("Release", by, release)
 		u.mu.Lock()
 		defer u.mu.Unlock()
-		if (err == nil || h.hasKey()) && u.restores == 0 {
+		if (err == nil || h.hasKeyLocked()) && u.restores == 0 {
 			u.broken("%s released the lock, but its token is still valid", u.name)
 		}
 	}
@@ -59,17 +59,17 @@ func detachOrTamper(u *user) {
 		return
 	}
 	u.mu.Lock()
-	exists := u.version(lock, holder.Token).key != ""
+	exists := u.versionLocked(lock, holder.Token).key != ""
 	u.mu.Unlock()
 	if !exists {
-		u.fail("%s: Holder returned the token %d, which the lock never had", u.name, holder.Token)
+		u.broken("%s: Holder returned the token %d, which the lock never had", u.name, holder.Token)
 	}
 	if keys.IsDetached(holder.Lease) {
 		return
 	}
 	_, extended := u.client.Extend(u.ctx, lock, holder.Token)
 	if released := u.client.Release(u.ctx, lock, holder.Token); extended == nil || released == nil {
-		u.fail("%s used the token of an attached holder: Extend: %v, Release: %v", u.name, extended, released)
+		u.broken("%s used the token of an attached holder: Extend: %v, Release: %v", u.name, extended, released)
 	}
 }
 
@@ -87,7 +87,7 @@ func (u *user) detach(r locker.Report) *hold {
 	began := time.Now()
 	token, err := r.Detach(u.ctx, ttl)
 	if r.Held() {
-		u.fail("%s: the Report is still held after Detach", u.name)
+		u.broken("%s: the Report is still held after Detach", u.name)
 	}
 	if err != nil {
 		u.mu.Lock()
@@ -135,8 +135,8 @@ func (h *hold) byToken(what string, by *client, call func() error) error {
 	}
 	switch {
 	case err == nil:
-	case errors.Is(err, locker.ErrLost) && (!time.Now().Before(h.until) || h.wasTaken() != nil || h.restores > 0):
-	case errors.Is(err, locker.ErrNoAnswer) && by.isDelayed():
+	case errors.Is(err, locker.ErrLost) && (!time.Now().Before(h.until) || h.removalLocked() != nil || h.restores > 0):
+	case errors.Is(err, locker.ErrNoAnswer) && by.isDelayedLocked():
 	case errors.Is(err, locker.ErrClosed) && by.closes:
 	case errors.Is(err, failure.ErrTwoClusters) && h.newCluster:
 	default:
@@ -145,10 +145,10 @@ func (h *hold) byToken(what string, by *client, call func() error) error {
 	return err
 }
 
-// isDetach reports whether a put moves a lock to a detached lease. It checks that the key was the
+// isDetachLocked reports whether a put moves a lock to a detached lease. It checks that the key was the
 // same client's attached lock just before, so that it was never free. The caller must hold mu, as
 // for the rest of this file.
-func (h *history) isDetach(kv *mvccpb.KeyValue) bool {
+func (h *history) isDetachLocked(kv *mvccpb.KeyValue) bool {
 	if !keys.IsDetached(kv.Lease) {
 		return false
 	}
@@ -159,18 +159,18 @@ func (h *history) isDetach(kv *mvccpb.KeyValue) bool {
 	return true
 }
 
-// sharesToken reports whether a detached lock has the same token as one from before a restore. That
+// sharesTokenLocked reports whether a detached lock has the same token as one from before a restore. That
 // is a documented consequence of restoring without bumping the revision, and lets the earlier
 // holder release the lock.
-func (h *history) sharesToken(kv *mvccpb.KeyValue) bool {
+func (h *history) sharesTokenLocked(kv *mvccpb.KeyValue) bool {
 	return keys.IsDetached(kv.Lease) && slices.ContainsFunc(h.holds, func(held *hold) bool {
-		return held.detached && held.Token == kv.ModRevision && held.version.restores < h.version(lock, kv.ModRevision).restores
+		return held.detached && held.Token == kv.ModRevision && held.version.restores < h.versionLocked(lock, kv.ModRevision).restores
 	})
 }
 
-// checkUndone checks that a client releases the lock within [maxUndo] after Detach has failed. It
+// checkUndoneLocked checks that a client releases the lock within [maxUndo] after Detach has failed. It
 // is excused if it was closed or a backup was restored.
-func (h *history) checkUndone() {
+func (h *history) checkUndoneLocked() {
 	kv := keys.OrZero(h.keys[lock])
 	for _, u := range h.users {
 		stayed := min(time.Since(u.detachFailed), time.Since(h.calm))
@@ -181,10 +181,10 @@ func (h *history) checkUndone() {
 	}
 }
 
-// mayLeave reports whether a lease may outlive Close because it belongs to a detached lock. After a
+// mayLeaveLocked reports whether a lease may outlive Close because it belongs to a detached lock. After a
 // failed Detach, that is allowed only if the client's messages may have been delayed.
-func (c *client) mayLeave(lease int64) bool {
+func (c *client) mayLeaveLocked(lease int64) bool {
 	return keys.IsDetached(lease) && slices.ContainsFunc(c.users, func(u *user) bool {
-		return u.client == c && u.detaches && (u.detachFailed.IsZero() || c.isDelayed())
+		return u.client == c && u.detaches && (u.detachFailed.IsZero() || c.isDelayedLocked())
 	})
 }
