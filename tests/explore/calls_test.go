@@ -30,19 +30,18 @@ const (
 
 // isKey reports whether key is the kind of etcd key that backs h.
 func (h *hold) isKey(key string) bool {
-	switch {
-	case h.family == locks:
+	switch h.family {
+	case locks:
 		return key == h.lock
-	case h.family != readersAndWriters:
+	case readersAndWriters:
+		if h.reads() {
+			return strings.HasPrefix(key, keys.Readers(h.lock))
+		}
+		return key == keys.Door(h.lock)
+	default:
 		return key == keys.Slot(keys.SlotQueue(h.lock), h.Slot)
-	case h.reads():
-		return strings.HasPrefix(key, keys.Readers(h.lock))
 	}
-	return key == keys.Door(h.lock)
 }
-
-// reads reports whether the call acquires a read lock.
-func (c call) reads() bool { return strings.HasSuffix(c.name, "Read") }
 
 // A call is one way to use the lock.
 type call struct {
@@ -57,49 +56,82 @@ type call struct {
 	use         func(u *user) // acquires the lock, holds it until its turn, and releases it
 }
 
+// reads reports whether the call acquires a read lock.
+func (c call) reads() bool { return strings.HasSuffix(c.name, "Read") }
+
+// queues reports whether the call waits in the lock's queue, with no time limit.
+func (c call) queues() bool { return c.waits && !c.polls }
+
 var calls = []call{
-	{name: "Lock", use: reported(func(u *user) locker.Report { return u.client.Lock(lock, u.name, nil) })},
-	{name: "LockWait", waits: true, use: reported(func(u *user) locker.Report { return u.client.LockWait(u.ctx, lock, u.name, nil) })},
-	{name: "Briefly", use: reported(func(u *user) locker.Report {
-		return u.client.WaitAtMost(timeout/2).LockWait(u.ctx, lock, u.name, nil)
-	})},
-	{name: "AtOnce", use: reported(func(u *user) locker.Report {
-		return u.client.WaitAtMost(0).LockWait(u.ctx, lock, u.name, nil)
-	})},
-	{name: "TryDo", use: func(u *user) {
-		ran, err := u.client.TryDo(u.ctx, lock, u.name, func(ctx context.Context, _ int64) error { return u.work(ctx, lock) })
-		u.returned(ran, err)
-	}},
-	{name: "DoAll", waits: true, use: func(u *user) {
-		ran := false
-		err := u.client.DoAll(u.ctx, []string{second, lock}, u.name, func(ctx context.Context, _ []int64) error {
-			ran = true
-			return u.work(ctx, second, lock)
-		})
-		u.returned(ran, err)
-	}},
+	{name: "Lock", use: reported(tryLock)},
+	{name: "LockWait", waits: true, use: reported(lockWait)},
+	{name: "Briefly", use: reported(waitAtMost(timeout / 2))},
+	{name: "AtOnce", use: reported(waitAtMost(0))},
+	{name: "TryDo", use: tryDo},
+	{name: "DoAll", waits: true, use: doAll},
 	{name: "Quit", waits: true, leaves: true, use: quit},
-	{name: "Once", waits: true, polls: true, stores: true, use: func(u *user) {
-		ran, err := u.client.Once(u.ctx, lock, u.name, u.start, func(ctx context.Context, _ int64) error { return u.runJob(ctx, u.start) })
-		u.returned(ran, err)
-	}},
+	{name: "Once", waits: true, polls: true, stores: true, use: once},
 	{name: "Schedule", waits: true, longRunning: true, polls: true, stores: true, use: schedule},
 	{name: "Detach", waits: true, leaves: true, use: detachAndRelease},
 	{name: "Expire", leaves: true, expires: true, use: detachOrTamper},
-	{name: "Yield", waits: true, use: yielding(func(u *user) locker.Report { return u.client.LockWait(u.ctx, lock, u.name, nil) })},
+	{name: "Yield", waits: true, use: yielding(lockWait)},
 
-	{name: "TryRead", family: readersAndWriters, use: reported(func(u *user) locker.Report { return u.client.ReadLock(lock).Lock(u.ctx, u.name) })},
-	{name: "Read", family: readersAndWriters, waits: true, use: reported(func(u *user) locker.Report { return u.client.ReadLock(lock).LockWait(u.ctx, u.name) })},
-	{name: "TryWrite", family: readersAndWriters, use: reported(func(u *user) locker.Report { return u.client.WriteLock(lock).Lock(u.ctx, u.name) })},
-	{name: "Write", family: readersAndWriters, waits: true, use: reported(func(u *user) locker.Report { return u.client.WriteLock(lock).LockWait(u.ctx, u.name) })},
-	{name: "YieldRead", family: readersAndWriters, waits: true, use: yielding(func(u *user) locker.Report { return u.client.ReadLock(lock).LockWait(u.ctx, u.name) })},
-	{name: "YieldWrite", family: readersAndWriters, waits: true, use: yielding(func(u *user) locker.Report { return u.client.WriteLock(lock).LockWait(u.ctx, u.name) })},
+	{name: "TryRead", family: readersAndWriters, use: reported(tryRead)},
+	{name: "Read", family: readersAndWriters, waits: true, use: reported(readWait)},
+	{name: "TryWrite", family: readersAndWriters, use: reported(tryWrite)},
+	{name: "Write", family: readersAndWriters, waits: true, use: reported(writeWait)},
+	{name: "YieldRead", family: readersAndWriters, waits: true, use: yielding(readWait)},
+	{name: "YieldWrite", family: readersAndWriters, waits: true, use: yielding(writeWait)},
 
-	{name: "TrySlot", family: semaphores, use: reported(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).Lock(u.ctx, u.name) })},
-	{name: "Slot", family: semaphores, waits: true, use: reported(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name) })},
-	{name: "YieldSlot", family: semaphores, waits: true, use: yielding(func(u *user) locker.Report { return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name) })},
+	{name: "TrySlot", family: semaphores, use: reported(trySlot)},
+	{name: "Slot", family: semaphores, waits: true, use: reported(slotWait)},
+	{name: "YieldSlot", family: semaphores, waits: true, use: yielding(slotWait)},
 
 	{name: "Share", family: partitions, waits: true, longRunning: true, polls: true, use: share},
+}
+
+func tryLock(u *user) locker.Report   { return u.client.Lock(lock, u.name, nil) }
+func lockWait(u *user) locker.Report  { return u.client.LockWait(u.ctx, lock, u.name, nil) }
+func tryRead(u *user) locker.Report   { return u.client.ReadLock(lock).Lock(u.ctx, u.name) }
+func readWait(u *user) locker.Report  { return u.client.ReadLock(lock).LockWait(u.ctx, u.name) }
+func tryWrite(u *user) locker.Report  { return u.client.WriteLock(lock).Lock(u.ctx, u.name) }
+func writeWait(u *user) locker.Report { return u.client.WriteLock(lock).LockWait(u.ctx, u.name) }
+
+func trySlot(u *user) locker.Report {
+	return u.client.Semaphore(lock, u.slots()).Lock(u.ctx, u.name)
+}
+
+func slotWait(u *user) locker.Report {
+	return u.client.Semaphore(lock, u.slots()).LockWait(u.ctx, u.name)
+}
+
+func waitAtMost(limit time.Duration) func(*user) locker.Report {
+	return func(u *user) locker.Report {
+		return u.client.WaitAtMost(limit).LockWait(u.ctx, lock, u.name, nil)
+	}
+}
+
+func tryDo(u *user) {
+	ran, err := u.client.TryDo(u.ctx, lock, u.name, func(ctx context.Context, _ int64) error {
+		return u.work(ctx, lock)
+	})
+	u.returned(ran, err)
+}
+
+func doAll(u *user) {
+	ran := false
+	err := u.client.DoAll(u.ctx, []string{second, lock}, u.name, func(ctx context.Context, _ []int64) error {
+		ran = true
+		return u.work(ctx, second, lock)
+	})
+	u.returned(ran, err)
+}
+
+func once(u *user) {
+	ran, err := u.client.Once(u.ctx, lock, u.name, u.start, func(ctx context.Context, _ int64) error {
+		return u.runJob(ctx, u.start)
+	})
+	u.returned(ran, err)
 }
 
 // reported builds call.use from a method that returns a [locker.Report].
@@ -107,24 +139,29 @@ func reported(acquire func(u *user) locker.Report) func(*user) {
 	return func(u *user) {
 		r := acquire(u)
 		if r.Msg != locker.Success {
-			u.returned(false, r.Err)
+			u.returned(false /* ran */, r.Err)
 			return
 		}
+
 		h := u.begin(r, lock)
 		u.keep(r.Done)
 		u.end(h)
-		u.returned(true, r.Unlock())
+
+		err := r.Unlock()
+		u.returned(true /* ran */, err)
 	}
 }
 
 // work is the body of a callback that runs under the named locks.
 func (u *user) work(ctx context.Context, names ...string) error {
-	var all []*hold
+	var holds []*hold
 	for _, name := range names {
-		all = append(all, u.begin(locker.ReportFromContext(ctx, name), name))
+		h := u.begin(locker.ReportFromContext(ctx, name), name)
+		holds = append(holds, h)
 	}
+
 	u.keep(ctx.Done())
-	u.end(all...)
+	u.end(holds...)
 	return nil
 }
 
@@ -139,40 +176,50 @@ func quit(u *user) {
 	quit := make(chan bool)
 	first := u.client.LockWait(u.ctx, lock, u.name, quit)
 	if first.Msg != locker.Success {
-		u.returned(false, first.Err)
+		u.returned(false /* ran */, first.Err)
 		return
 	}
-	held := u.begin(first, lock)
+	firstHold := u.begin(first, lock)
+
 	other := u.client.LockWait(u.ctx, second, u.name, quit)
 	if other.Msg != locker.Success {
 		u.keep(first.Done)
-		u.end(held)
+		u.end(firstHold)
 		close(quit)
 		<-first.Done
-		u.returned(true, nil)
+		u.returned(true /* ran */, nil)
 		return
 	}
-	also := u.begin(other, second)
+	otherHold := u.begin(other, second)
+
 	u.keep(first.Done)
-	u.end(held, also)
-	if first.Held() && other.Held() {
-		select {
-		case quit <- true:
-			u.checkQuit(first, other)
-		case <-time.After(grace):
-			if first.Held() && other.Held() {
-				u.broken("%s: no goroutine received from the quit channel", u.name)
-			}
-		}
-	}
+	u.end(firstHold, otherHold)
+	u.checkQuit(quit, first, other)
+
 	close(quit)
 	<-first.Done
 	<-other.Done
-	u.returned(true, nil)
+	u.returned(true /* ran */, nil)
 }
 
-// checkQuit checks that a value sent on a shared quit channel releases exactly one of two locks.
-func (u *user) checkQuit(first, other locker.Report) {
+// checkQuit sends a value on the quit channel that two locks share, if both are still held.
+//
+// Guarantee: the value releases exactly one of them.
+func (u *user) checkQuit(quit chan<- bool, first, other locker.Report) {
+	bothHeld := func() bool { return first.Held() && other.Held() }
+	if !bothHeld() {
+		return
+	}
+
+	select {
+	case quit <- true:
+	case <-time.After(grace):
+		if bothHeld() {
+			u.broken("%s: no goroutine received from the quit channel", u.name)
+		}
+		return
+	}
+
 	select {
 	case <-first.Done:
 	case <-other.Done:
@@ -186,14 +233,15 @@ func (u *user) checkQuit(first, other locker.Report) {
 
 // share calls Share until the user's participation ends.
 func share(u *user) {
-	go u.giveUpLater(nil)
+	go u.giveUpLater(nil /* no job to finish */)
+
 	err := u.client.Share(u.ctx, lock, u.name, u.slots(), func(ctx context.Context, _ int, _ int64) error {
 		h := u.begin(locker.ReportFromContext(ctx, lock), lock)
 		<-ctx.Done()
 		u.end(h)
 		return nil
 	})
-	u.returned(true, u.ignoreCanceled(err))
+	u.returned(true /* ran */, u.ignoreCanceled(err))
 }
 
 // participation is how long the first replica stays in Schedule or Share, which is long enough for
@@ -203,11 +251,17 @@ const participation = 5 * time.Second
 // giveUpLater cancels a Schedule or Share call when the user's participation ends, or after
 // finished is closed. finished signals that the job is done, and may be nil.
 func (u *user) giveUpLater(finished <-chan struct{}) {
-	end := &event{text: u.name + " stops participating", turn: slow, moved: true}
-	end.due = time.Now().Add(participation * time.Duration(1+slices.Index(u.users, u)))
+	position := 1 + slices.Index(u.users, u)
+	end := &event{
+		text:  u.name + " stops participating",
+		turn:  slow,
+		due:   time.Now().Add(participation * time.Duration(position)),
+		moved: true,
+	}
 	u.await(end, finished)
+
 	if syncutil.Closed(finished) {
-		u.await(&event{text: u.name + " sees that the job is done", turn: ends}, nil)
+		u.await(&event{text: u.name + " sees that the job is done", turn: ends}, nil /* never canceled */)
 	}
 	u.giveUp()
 }
@@ -223,8 +277,11 @@ func (u *user) ignoreCanceled(err error) error {
 // schedule calls Schedule for an hourly job that is already due.
 func schedule(u *user) {
 	go u.giveUpLater(u.finished)
-	err := u.client.Schedule(u.ctx, lock, u.name, hourly{}, func(ctx context.Context, tick time.Time, _ int64) error { return u.runJob(ctx, tick) })
-	u.returned(true, u.ignoreCanceled(err))
+
+	err := u.client.Schedule(u.ctx, lock, u.name, hourly{}, func(ctx context.Context, tick time.Time, _ int64) error {
+		return u.runJob(ctx, tick)
+	})
+	u.returned(true /* ran */, u.ignoreCanceled(err))
 }
 
 type hourly struct{}

@@ -4,63 +4,94 @@ import (
 	"context"
 	"regexp"
 	"runtime"
+	"slices"
 	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// checkClosed checks that Close returned in time, and that the client's Stats show nothing in use.
-// With injected delays, waiters may not have returned yet.
+// checkClosed is called when Close returns.
 //
-// If Close succeeded, the client must also have left no keys other than detached locks. That is not
-// checked after a late message or a restore, either of which can make a key appear.
+// Guarantee: Close returns within the client's timeout plus [grace], and the client leaks no locks
+// or queue entries.
 func (c *client) checkClosed(err error, took time.Duration) {
 	if took > timeout+grace {
 		c.broken("Close of client %s took %v", c.name, took)
 	}
-	if st := c.Stats(); !delayed && st.Waiting > 0 || st.Held+st.Queued+st.Sessions+st.Watches > 0 {
+
+	st := c.Stats()
+	hasWaiters := st.Waiting > 0 && !delayed // with injected delays, they may not have returned yet
+	inUse := st.Held+st.Queued+st.Sessions+st.Watches > 0
+	if hasWaiters || inUse {
 		c.broken("client %s is closed but still reports %+v", c.name, st)
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	keyMayAppear := c.hadLateMessageLocked() || c.wasRestoredLocked()
+	if err != nil || keyMayAppear {
+		return
+	}
 	for key, kv := range c.keys {
-		if err == nil && c.worst < late && c.restores == 0 && c.owners[kv.Lease] == c.name && !c.mayLeaveLocked(kv.Lease) {
+		if c.owners[kv.Lease] == c.name && !c.mayLeaveLocked(kv.Lease) {
 			c.broken("client %s is closed but left the key %s behind", c.name, key)
 		}
 	}
 }
 
-// checkLeases checks that a successful Close has revoked all of the client's leases. The client
-// can't revoke a lease that etcd grants late or that a restore brings back, so those are left to
-// expire.
+// checkLeases is called after a successful Close.
+//
+// Guarantee: Close revokes all of the client's leases.
 func (c *client) checkLeases() {
-	var resp *pb.LeaseLeasesResponse
-	for _, m := range c.cluster.Members() { // one of them may be unresponsive
-		if resp == nil {
-			c.asOperator(m, func(ctx context.Context) { resp, _ = m.LeaseLeases(ctx, &pb.LeaseLeasesRequest{}) })
-		}
-	}
+	resp := c.listLeases()
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if resp == nil || c.restores > 0 {
+
+	if resp == nil {
 		return
 	}
+	if c.wasRestoredLocked() {
+		return // the client can't revoke a lease that a restore brings back
+	}
+
 	c.leasesChecked = true
 	for _, l := range resp.Leases {
-		if c.owners[l.ID] == c.name && !c.lateGrants[l.ID] && !c.mayLeaveLocked(l.ID) {
+		grantedLate := c.lateGrants[l.ID] // the client can't revoke it, so it is left to expire
+		if c.owners[l.ID] == c.name && !grantedLate && !c.mayLeaveLocked(l.ID) {
 			c.broken("client %s is closed but left a lease behind", c.name)
 		}
 	}
 }
 
-// checkLeftovers waits until the open clients have no keys left. An unused key must be gone one TTL
-// after the last fault, because either its lease expires or the janitor, which lists the keys at
-// least once per TTL, finds it. A hidden restore allows longer; see [history.sweepDelay].
+// listLeases returns the leases according to the first member that responds, or nil.
+func (h *history) listLeases() (resp *pb.LeaseLeasesResponse) {
+	for _, m := range h.cluster.Members() {
+		h.asOperator(m, func(ctx context.Context) { resp, _ = m.LeaseLeases(ctx, &pb.LeaseLeasesRequest{}) })
+		if resp != nil {
+			return resp
+		}
+	}
+	return nil
+}
+
+// checkLeftovers waits until the open clients have no keys left.
+//
+// Guarantee: an unused key is gone one TTL after the last fault, because either its lease expires
+// or the janitor, which lists the keys at least once per TTL, finds it. A hidden restore allows
+// longer; see [history.sweepDelay].
 func (h *history) checkLeftovers() {
 	began := time.Now()
-	deadline := func() time.Time { return h.calmSince(began).Add(max(ttl, h.sweepDelay()) + pauses) }
-	h.untilDeadline("a key still exists", deadline, func() bool { return h.first() == nil && h.isEmpty() })
+	deadline := func() time.Time {
+		calm := h.calmSince(began)
+		cleanupTime := max(ttl, h.sweepDelay())
+		return calm.Add(cleanupTime + pauses)
+	}
+	done := func() bool { return h.first() == nil && h.isEmpty() }
+
+	h.untilDeadline("a key still exists", deadline, done)
 }
 
 // sweepDelay returns how long a restored key may stay and block waiters. After a hidden restore
@@ -68,32 +99,38 @@ func (h *history) checkLeftovers() {
 func (h *history) sweepDelay() time.Duration {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.hiddenRestore {
 		return 2 * sweepInterval
 	}
 	return 0
 }
 
-// checkExpired runs the remaining events after all clients are closed. With no more keepalives,
-// every lease must expire within one TTL of the last fault.
+// checkExpired runs the remaining events after all clients are closed.
+//
+// Guarantee: with no more keepalives, every lease expires within one TTL of the last fault.
 func (h *history) checkExpired() {
 	began := time.Now()
 	expired := func() bool {
 		_, leases := h.cluster.Size()
 		return leases == 0 && h.isEmpty()
 	}
-	h.untilDeadline("the clients are closed, but a key, lease or event remains", func() time.Time {
-		if expired() { // the operator may still have something to do
-			return began.Add(longest)
+	deadline := func() time.Time {
+		if expired() {
+			return began.Add(longest) // the operator may still have something to do
 		}
 		return h.calmSince(began).Add(ttl + pauses)
-	}, func() bool { return len(h.events) == 0 && expired() })
+	}
+	done := func() bool { return len(h.events) == 0 && expired() }
+
+	h.untilDeadline("the clients are closed, but a key, lease or event remains", deadline, done)
 }
 
 // calmSince returns t or the end of the last fault, whichever is later.
 func (h *history) calmSince(t time.Time) time.Time {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.calm.After(t) {
 		return h.calm
 	}
@@ -106,31 +143,39 @@ var libraryFunc = regexp.MustCompile(`locker/internal/(etcd|holds|protocol|queue
 // inLibrary caches, for each program counter, whether its function matches libraryFunc.
 var inLibrary = map[uintptr]bool{}
 
-// checkGoroutines checks that the closed clients have leaked no goroutines, while their etcd
-// connections are still open. It can inspect the whole process because histories run one at a time.
+// checkGoroutines is called when the clients are closed, but their etcd connections are still open.
+// It can inspect the whole process because histories run one at a time.
+//
+// Guarantee: a client leaks no goroutines.
 func (h *history) checkGoroutines() {
-	running := make([]runtime.StackRecord, 1000)
+	const maxGoroutines = 1000
+	running := make([]runtime.StackRecord, maxGoroutines)
 	n, _ := runtime.GoroutineProfile(running)
+
 	for i := range running[:n] {
-		for _, address := range running[i].Stack() {
-			is, known := inLibrary[address]
-			if !known {
-				is = libraryFunc.MatchString(runtime.FuncForPC(address).Name())
-				inLibrary[address] = is
-			}
-			if is {
-				h.broken("a goroutine is still running after all clients were closed:\n%s", stacks())
-				return
-			}
+		if slices.ContainsFunc(running[i].Stack(), isInLibrary) {
+			h.broken("a goroutine is still running after all clients were closed:\n%s", stacks())
+			return
 		}
 	}
+}
+
+// isInLibrary reports whether the function at a program counter matches libraryFunc.
+func isInLibrary(pc uintptr) bool {
+	matches, known := inLibrary[pc]
+	if !known {
+		matches = libraryFunc.MatchString(runtime.FuncForPC(pc).Name())
+		inLibrary[pc] = matches
+	}
+	return matches
 }
 
 // stacks returns the stack traces of all goroutines in the history's synctest bubble.
 func stacks() (all string) {
 	text := make([]byte, 1<<20)
-	text = text[:runtime.Stack(text, true)]
-	for stack := range strings.SplitSeq(string(text), "\n\n") {
+	n := runtime.Stack(text, true /* all goroutines */)
+
+	for stack := range strings.SplitSeq(string(text[:n]), "\n\n") {
 		if strings.Contains(stack, "synctest bubble") {
 			all += stack + "\n\n"
 		}

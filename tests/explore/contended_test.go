@@ -14,13 +14,17 @@ func yielding(acquire func(u *user) locker.Report) func(*user) {
 	return func(u *user) {
 		r := acquire(u)
 		if r.Msg != locker.Success {
-			u.returned(false, r.Err)
+			u.returned(false /* ran */, r.Err)
 			return
 		}
-		h, contended := u.begin(r, lock), r.Contended()
+
+		h := u.begin(r, lock)
+		contended := r.Contended()
 		u.mu.Lock()
-		h.contended, h.watchedSince = contended, time.Now()
+		h.contended = contended
+		h.watchedSince = time.Now()
 		u.mu.Unlock()
+
 		release := u.add(&event{text: u.name + " releases the lock", client: clientIndex(u.client.name), turn: ends})
 		select {
 		case <-contended:
@@ -30,55 +34,77 @@ func yielding(acquire func(u *user) locker.Report) func(*user) {
 		case <-r.Done:
 		}
 		u.remove(release)
+
 		u.end(h)
-		u.returned(true, r.Unlock())
+		err := r.Unlock()
+		u.returned(true /* ran */, err)
 	}
 }
 
-// conflicts reports whether u is another user whose call has to wait for h.
-func (h *hold) conflicts(u *user) bool { return u != h.user && !(h.reads() && u.reads()) }
-
-// checkSignal checks that Contended was closed because a conflicting caller was waiting. A caller
-// that has already returned counts only if a fault affected it, since it may have left a key
-// behind. A spurious signal is excused after an external write or a restore, or if a fault affected
-// the holder itself.
+// checkSignal is called when Contended is closed.
+//
+// Guarantee: Contended is closed only for a conflicting caller that is or was waiting.
 func (h *hold) checkSignal() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	h.note("%s is told of a waiter", h.name)
-	explains := func(u *user) bool {
-		// TryWrite counts because it may hold the door briefly.
-		queues := u.waits && !u.polls || u.call.name == "Briefly" || u.call.name == "TryWrite"
-		return h.conflicts(u) && queues && u.called > 0 && (u.ended == 0 || u.ended >= h.began || u.isAffectedLocked())
-	}
-	if !slices.ContainsFunc(h.users, explains) && len(h.taken) == 0 && h.restores == 0 && !h.isAffectedLocked() {
+
+	mayBeSpurious := h.wasTamperedWithLocked() || h.isAffectedLocked()
+	if !mayBeSpurious && !slices.ContainsFunc(h.users, h.mayBeSignaledByLocked) {
 		h.broken("%s was notified of a waiter, but no one was waiting", h.name)
 	}
 }
 
+// mayBeSignaledByLocked reports whether u's call explains why Contended was closed.
+func (h *hold) mayBeSignaledByLocked(u *user) bool {
+	// TryWrite counts because it may hold the door briefly.
+	countsAsWaiter := u.queues() || u.call.name == "Briefly" || u.call.name == "TryWrite"
+	started := u.called > 0
+	if !h.conflicts(u) || !countsAsWaiter || !started {
+		return false
+	}
+
+	overlapped := u.ended == 0 || u.ended >= h.began
+	mayHaveLeftKey := u.isAffectedLocked()
+	return overlapped || mayHaveLeftKey
+}
+
 // checkNoSignal checks that Contended has missed no waiter by the time the holder releases the
-// lock. It applies only if all messages must have arrived by then: no choice moved the release or
-// delayed a message past it, and there were no disturbances or injected delays.
+// lock. It applies only if all messages must have arrived by then.
 func (h *hold) checkNoSignal(release *event) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if !release.moved && h.worst < idle && !h.disturbed && !delayed {
-		h.checkWaitersLocked(0)
-	}
-}
 
-// checkWaitersLocked checks that Contended is closed once a conflicting caller has waited for the
-// duration most since the last fault. It is skipped if an external writer removed the holder's key,
-// or recently removed any key. The caller must hold mu.
-func (h *hold) checkWaitersLocked(most time.Duration) {
-	// The removed key may have been the waiter's.
-	unnoticed := func(t taken) bool { return time.Since(t.at) <= h.noticeLocked()+most }
-	if h.contended == nil || syncutil.Closed(h.contended) || h.removalLocked() != nil || slices.ContainsFunc(h.taken, unnoticed) {
+	mayHaveOvertakenMessage := release.moved || h.worst >= idle
+	if mayHaveOvertakenMessage || h.disturbed || delayed {
 		return
 	}
+	h.checkWaitersLocked(0)
+}
+
+// checkWaitersLocked checks a holder that has called Contended.
+//
+// Guarantee: Contended is closed when a conflicting caller waits. That may take until limit has
+// passed since the last fault.
+func (h *hold) checkWaitersLocked(limit time.Duration) {
+	awaitsSignal := h.contended != nil && !syncutil.Closed(h.contended)
+	if !awaitsSignal {
+		return
+	}
+
+	holderLostKey := h.removalLocked() != nil
+	waiterMayHaveLostKey := slices.ContainsFunc(h.taken, func(t taken) bool {
+		return time.Since(t.at) <= h.noticeLocked()+limit
+	})
+	if holderLostKey || waiterMayHaveLostKey {
+		return
+	}
+
 	for _, u := range h.users {
-		if waited := min(time.Since(u.since), time.Since(h.watchedSince), time.Since(h.calm)); h.conflicts(u) && u.isWaitingLocked() && waited >= most {
-			h.contended = nil
+		waited := min(time.Since(u.since), time.Since(h.watchedSince), time.Since(h.calm))
+		if h.conflicts(u) && u.isWaitingLocked() && waited >= limit {
+			h.contended = nil // report it only in this step
 			h.broken("%s was not notified that %s has been waiting for %v", h.name, u.name, waited)
 		}
 	}

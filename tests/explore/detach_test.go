@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -20,13 +19,16 @@ const maxUndo = time.Second
 // detachAndRelease detaches the lock. The last client, which may be another one, then extends it
 // and releases it twice. The second release must leave the next holder alone.
 func detachAndRelease(u *user) {
-	h := u.detach(u.client.LockWait(u.ctx, lock, u.name, nil))
+	r := lockWait(u)
+	h := u.detach(r)
 	if h == nil {
 		return
 	}
-	by, ctx := u.clients[len(u.clients)-1], context.Background()
-	h.byToken("Extend", by, func() error {
-		until, err := by.Extend(ctx, lock, h.Token)
+
+	ctx := context.Background()
+	c := u.lastClient()
+	h.byToken("Extend", c, func() error {
+		until, err := c.Extend(ctx, lock, h.Token)
 		if err == nil {
 			h.trustUntil(until)
 		}
@@ -34,16 +36,28 @@ func detachAndRelease(u *user) {
 	})
 	u.keep(h.Done)
 	u.end(h)
-	release := func() error { return by.Release(ctx, lock, h.Token) }
-	if h.byToken("Release", by, release) == nil {
-		h.trustUntil(time.Time{})
-		u.await(&event{text: u.name + " releases the lock again", turn: ends}, nil)
-		err := h.byToken("Release", by, release)
-		u.mu.Lock()
-		defer u.mu.Unlock()
-		if (err == nil || h.hasKeyLocked()) && u.restores == 0 {
-			u.broken("%s released the lock, but its token is still valid", u.name)
-		}
+
+	release := func() error { return c.Release(ctx, lock, h.Token) }
+	if err := h.byToken("Release", c, release); err != nil {
+		return
+	}
+	h.trustUntil(time.Time{})
+
+	u.await(&event{text: u.name + " releases the lock again", turn: ends}, nil /* never canceled */)
+	err := h.byToken("Release", c, release)
+	h.checkReleased(err)
+}
+
+// checkReleased checks the result of releasing a detached lock for the second time.
+//
+// Guarantee: Release invalidates the token.
+func (h *hold) checkReleased(err error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	stillValid := err == nil || h.hasKeyLocked()
+	if stillValid && !h.wasRestoredLocked() {
+		h.broken("%s released the lock, but its token is still valid", h.name)
 	}
 }
 
@@ -51,13 +65,23 @@ func detachAndRelease(u *user) {
 // tries that holder's token instead, which must not work.
 func detachOrTamper(u *user) {
 	r := u.client.TryLock(u.ctx, lock, u.name)
-	if h := u.detach(r); h != nil || r.Msg == locker.Success || r.Err != nil {
-		return
+	u.detach(r)
+
+	alreadyHeld := r.Msg != locker.Success && r.Err == nil
+	if alreadyHeld {
+		u.tamper()
 	}
+}
+
+// tamper tries to use the current holder's token.
+//
+// Guarantee: Extend and Release work only on a detached lock.
+func (u *user) tamper() {
 	holder, err := u.client.Holder(u.ctx, lock)
 	if err != nil {
 		return
 	}
+
 	u.mu.Lock()
 	exists := u.versionLocked(lock, holder.Token).key != ""
 	u.mu.Unlock()
@@ -67,9 +91,11 @@ func detachOrTamper(u *user) {
 	if keys.IsDetached(holder.Lease) {
 		return
 	}
-	_, extended := u.client.Extend(u.ctx, lock, holder.Token)
-	if released := u.client.Release(u.ctx, lock, holder.Token); extended == nil || released == nil {
-		u.broken("%s used the token of an attached holder: Extend: %v, Release: %v", u.name, extended, released)
+
+	_, extendErr := u.client.Extend(u.ctx, lock, holder.Token)
+	releaseErr := u.client.Release(u.ctx, lock, holder.Token)
+	if extendErr == nil || releaseErr == nil {
+		u.broken("%s used the token of an attached holder: Extend: %v, Release: %v", u.name, extendErr, releaseErr)
 	}
 }
 
@@ -77,13 +103,16 @@ func detachOrTamper(u *user) {
 // the API lets the user rely on the lock, or nil if the call or Detach failed.
 func (u *user) detach(r locker.Report) *hold {
 	if r.Msg != locker.Success {
-		u.returned(false, r.Err)
+		u.returned(false /* ran */, r.Err)
 		return nil
 	}
-	u.end(u.begin(r, lock))
+
+	attached := u.begin(r, lock)
+	u.end(attached)
 	u.mu.Lock()
 	u.detaches = true
 	u.mu.Unlock()
+
 	began := time.Now()
 	token, err := r.Detach(u.ctx, ttl)
 	if r.Held() {
@@ -93,15 +122,25 @@ func (u *user) detach(r locker.Report) *hold {
 		u.mu.Lock()
 		u.detachFailed = time.Now()
 		u.mu.Unlock()
-		u.returned(true, err)
+		u.returned(true /* ran */, err)
 		return nil
 	}
+
+	return u.beginDetached(token, began.Add(ttl-warning))
+}
+
+// beginDetached is like [user.begin] for a detached lock that the user may rely on until a time.
+func (u *user) beginDetached(token int64, until time.Time) *hold {
 	done := make(chan struct{})
-	until := began.Add(ttl - warning)
 	if !time.Now().Before(until) {
 		close(done)
 	}
-	h := u.beginAs(&hold{Report: locker.Report{Msg: locker.Success, Token: token, Done: done}, lock: lock, detached: true})
+
+	h := u.beginAs(&hold{
+		Report:   locker.Report{Msg: locker.Success, Token: token, Done: done},
+		lock:     lock,
+		detached: true,
+	})
 	if h.Held() {
 		h.expiry = time.AfterFunc(time.Until(until), func() { close(done) })
 	}
@@ -112,79 +151,109 @@ func (u *user) detach(r locker.Report) *hold {
 // trustUntil sets the time until which the user may rely on a detached lock.
 func (h *hold) trustUntil(until time.Time) {
 	h.until = until
-	if h.expiry != nil && h.expiry.Stop() {
+	if h.expiry == nil {
+		return
+	}
+
+	wasRunning := h.expiry.Stop()
+	if wasRunning {
 		h.expiry.Reset(time.Until(until))
 	}
 }
 
-// byToken runs call, an Extend or Release by the given client, and checks that it returns in time.
-// It accepts only these errors:
-//   - ErrLost, if the promised time has passed, the key was tampered with, or a backup was
-//     restored.
-//   - ErrNoAnswer, if the client's messages may have been delayed.
-//   - ErrClosed, if the client was closed.
-//   - ErrTwoClusters, if a restore changed the cluster ID.
-func (h *hold) byToken(what string, by *client, call func() error) error {
+// byToken runs call, an Extend or Release by the given client.
+//
+// Guarantee: the call returns within the client's timeout plus [grace], and fails only for a cause.
+func (h *hold) byToken(method string, c *client, call func() error) error {
 	began := time.Now()
 	err := call()
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.note("%s: %s in client %s returned %v", h.name, what, by.name, err)
+
+	h.note("%s: %s in client %s returned %v", h.name, method, c.name, err)
 	if took := time.Since(began); took > timeout+grace {
-		h.broken("%s: %s took %v", h.name, what, took)
+		h.broken("%s: %s took %v", h.name, method, took)
 	}
-	switch {
-	case err == nil:
-	case errors.Is(err, locker.ErrLost) && (!time.Now().Before(h.until) || h.removalLocked() != nil || h.restores > 0):
-	case errors.Is(err, locker.ErrNoAnswer) && by.isDelayedLocked():
-	case errors.Is(err, locker.ErrClosed) && by.closes:
-	case errors.Is(err, failure.ErrTwoClusters) && h.newCluster:
-	default:
-		h.broken("%s of %s failed with an error that no fault explains: %v", what, h.name, err)
+	if err != nil && !h.mayFailByTokenLocked(c, err) {
+		h.broken("%s of %s failed with an error that no fault explains: %v", method, h.name, err)
 	}
 	return err
 }
 
-// isDetachLocked reports whether a put moves a lock to a detached lease. It checks that the key was the
-// same client's attached lock just before, so that it was never free. The caller must hold mu, as
-// for the rest of this file.
-func (h *history) isDetachLocked(kv *mvccpb.KeyValue) bool {
+// mayFailByTokenLocked reports whether something that has happened explains the error of an Extend
+// or Release by the given client.
+func (h *hold) mayFailByTokenLocked(c *client, err error) bool {
+	promiseOver := !time.Now().Before(h.until)
+	mayBeGone := promiseOver || h.removalLocked() != nil || h.wasRestoredLocked()
+
+	lockLost := errors.Is(err, locker.ErrLost) && mayBeGone
+	timedOut := errors.Is(err, locker.ErrNoAnswer) && c.isDelayedLocked()
+	clientClosed := errors.Is(err, locker.ErrClosed) && c.closes
+	clusterReplaced := errors.Is(err, failure.ErrTwoClusters) && h.newCluster
+	return lockLost || timedOut || clientClosed || clusterReplaced
+}
+
+// checkDetachLocked checks a put that moves a lock to a detached lease.
+//
+// Guarantee: a client detaches only a lock that it holds, and the lock is never free in between.
+func (h *history) checkDetachLocked(kv *mvccpb.KeyValue) {
+	before := keys.OrZero(h.keys[string(kv.Key)])
+	owner := h.owners[kv.Lease]
+
+	wasAttached := !keys.IsDetached(before.Lease)
+	sameHolder := h.owners[before.Lease] == owner && string(before.Value) == string(kv.Value)
+	if !wasAttached || !sameHolder {
+		h.broken("client %s detached a lock that it did not hold, at revision %d", owner, kv.ModRevision)
+	}
+}
+
+// sharesTokenLocked reports whether a detached lock has the same token as one from before a
+// restore. That is a documented consequence of restoring without bumping the revision, and lets the
+// earlier holder release the lock.
+func (h *history) sharesTokenLocked(kv *mvccpb.KeyValue) bool {
 	if !keys.IsDetached(kv.Lease) {
 		return false
 	}
-	before := keys.OrZero(h.keys[string(kv.Key)])
-	if keys.IsDetached(before.Lease) || h.owners[before.Lease] != h.owners[kv.Lease] || string(before.Value) != string(kv.Value) {
-		h.broken("client %s detached a lock that it did not hold, at revision %d", h.owners[kv.Lease], kv.ModRevision)
-	}
-	return true
-}
 
-// sharesTokenLocked reports whether a detached lock has the same token as one from before a restore. That
-// is a documented consequence of restoring without bumping the revision, and lets the earlier
-// holder release the lock.
-func (h *history) sharesTokenLocked(kv *mvccpb.KeyValue) bool {
-	return keys.IsDetached(kv.Lease) && slices.ContainsFunc(h.holds, func(held *hold) bool {
-		return held.detached && held.Token == kv.ModRevision && held.version.restores < h.versionLocked(lock, kv.ModRevision).restores
+	current := h.versionLocked(lock, kv.ModRevision)
+	return slices.ContainsFunc(h.holds, func(held *hold) bool {
+		predatesRestore := held.version.restores < current.restores
+		return held.detached && held.Token == kv.ModRevision && predatesRestore
 	})
 }
 
-// checkUndoneLocked checks that a client releases the lock within [maxUndo] after Detach has failed. It
-// is excused if it was closed or a backup was restored.
+// checkUndoneLocked checks the users whose Detach has failed.
+//
+// Guarantee: the client releases the lock, within [maxUndo] once the faults are over.
 func (h *history) checkUndoneLocked() {
 	kv := keys.OrZero(h.keys[lock])
+	if !keys.IsDetached(kv.Lease) || h.wasRestoredLocked() {
+		return
+	}
+
 	for _, u := range h.users {
+		needsUndo := !u.detachFailed.IsZero() && u.hasValueIn(kv)
+		if !needsUndo || u.client.closes {
+			continue
+		}
+
 		stayed := min(time.Since(u.detachFailed), time.Since(h.calm))
-		if !u.detachFailed.IsZero() && strings.HasSuffix(string(kv.Value), u.name) && keys.IsDetached(kv.Lease) && stayed > maxUndo && !u.client.closes && h.restores == 0 {
-			u.detachFailed = time.Time{}
+		if stayed > maxUndo {
+			u.detachFailed = time.Time{} // report it only once
 			h.broken("the lock of %s is still detached %v after Detach failed", u.name, stayed)
 		}
 	}
 }
 
-// mayLeaveLocked reports whether a lease may outlive Close because it belongs to a detached lock. After a
-// failed Detach, that is allowed only if the client's messages may have been delayed.
+// mayLeaveLocked reports whether a lease may outlive Close because it belongs to a detached lock.
+// After a failed Detach, that is allowed only if the client's messages may have been delayed.
 func (c *client) mayLeaveLocked(lease int64) bool {
-	return keys.IsDetached(lease) && slices.ContainsFunc(c.users, func(u *user) bool {
-		return u.client == c && u.detaches && (u.detachFailed.IsZero() || c.isDelayedLocked())
+	if !keys.IsDetached(lease) {
+		return false
+	}
+	return slices.ContainsFunc(c.users, func(u *user) bool {
+		mustBeUndone := !u.detachFailed.IsZero() && !c.isDelayedLocked()
+		return u.client == c && u.detaches && !mustBeUndone
 	})
 }

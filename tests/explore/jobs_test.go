@@ -11,14 +11,18 @@ import (
 // onceSuffix is the suffix of the key that stores a job's last completed tick.
 const onceSuffix = "/.once"
 
-// checkJob checks that the tick that a user is about to run is not already complete. It is skipped
-// after a restore or any other disturbance that is not harmless, because the stored tick may then
-// have changed since the client read it.
+// checkJob checks the tick that a user is about to run.
+//
+// Guarantee: a job doesn't run again for a tick that is complete.
 func (u *user) checkJob(tick time.Time) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	u.note("%s runs the job for %s", u.name, tick.Format(time.TimeOnly))
-	if last := lastRun(u.keys[lock+onceSuffix]); !last.Before(tick) && u.restores == 0 && !u.harmed {
+
+	complete := !lastRun(u.keys[lock+onceSuffix]).Before(tick)
+	mayHaveChanged := u.wasRestoredLocked() || u.harmed // since the client read the stored tick
+	if complete && !mayHaveChanged {
 		u.broken("%s ran the job for %s again", u.name, tick.Format(time.TimeOnly))
 	}
 }
@@ -27,7 +31,10 @@ func (u *user) checkJob(tick time.Time) {
 func storesTick(request any) bool {
 	txn, _ := request.(*pb.TxnRequest)
 	return slices.ContainsFunc(txn.GetSuccess(), func(op *pb.RequestOp) bool {
-		return string(op.GetRequestPut().GetKey()) == lock+onceSuffix || op.GetRequestTxn() != nil && storesTick(op.GetRequestTxn())
+		if nested := op.GetRequestTxn(); nested != nil {
+			return storesTick(nested)
+		}
+		return string(op.GetRequestPut().GetKey()) == lock+onceSuffix
 	})
 }
 
@@ -35,6 +42,7 @@ func storesTick(request any) bool {
 func (c *client) tickStored() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, u := range c.users {
 		if u.client == c && u.stores && u.succeeded {
 			u.stored = time.Now()

@@ -17,14 +17,15 @@ type line struct {
 func (h *history) note(format string, args ...any) {
 	h.logging.Lock()
 	defer h.logging.Unlock()
-	h.log = append(h.log, line{time.Since(h.start), format, args})
+	h.log = append(h.log, line{at: time.Since(h.start), format: format, args: args})
 }
 
 // printed returns the formatted log.
 func (h *history) printed() string {
 	var all strings.Builder
 	for _, l := range h.log {
-		fmt.Fprintf(&all, "%8.4f  "+l.format+"\n", append([]any{l.at.Seconds()}, l.args...)...)
+		text := fmt.Sprintf(l.format, l.args...)
+		fmt.Fprintf(&all, "%8.4f  %s\n", l.at.Seconds(), text)
 	}
 	return all.String()
 }

@@ -11,15 +11,16 @@ import (
 	"github.com/PumpkinSeed/locker/internal/protocol"
 )
 
-// mayReturnLocked reports whether something that has happened to this call or its client explains err.
-// ran reports whether the call acquired the lock. The caller must hold mu, as for everything in
-// this file except checkCalls.
+// mayReturnLocked reports whether something that has happened to this call or its client explains
+// err. ran reports whether the call acquired the lock.
 func (u *user) mayReturnLocked(ran bool, err error) bool {
 	c := u.client
+	failedTry := !ran && !u.waits
+
 	switch {
 	case errors.Is(err, locker.ErrClosed) && c.closes:
 		return true
-	case errors.Is(err, context.Canceled) && !u.gaveUp.IsZero():
+	case errors.Is(err, context.Canceled) && u.isCanceledLocked():
 		return true
 	case errors.Is(err, failure.ErrTwoClusters) && u.newCluster:
 		return true
@@ -28,17 +29,25 @@ func (u *user) mayReturnLocked(ran bool, err error) bool {
 	case errors.Is(err, locker.ErrLost):
 		return c.isUnreachableLocked() || c.robbed
 	case errors.Is(err, locker.ErrNoAnswer):
-		return c.isUnreachableLocked() || !ran && !u.waits && c.isDelayedLocked()
+		delayedTry := failedTry && c.isDelayedLocked()
+		return c.isUnreachableLocked() || delayedTry
+	default:
+		return errors.Is(err, context.DeadlineExceeded) && failedTry
 	}
-	return errors.Is(err, context.DeadlineExceeded) && !ran && !u.waits
 }
 
-// foundForeignKeyLocked reports whether err correctly complains about the key that the "take" disturbance
-// wrote. That key has no lease, so a semaphore attributes it to another program.
+// foundForeignKeyLocked reports whether err correctly complains about the key that the "take"
+// disturbance wrote. That key has no lease, so a semaphore attributes it to another program.
 func (u *user) foundForeignKeyLocked(err error) bool {
 	var foreign protocol.ForeignKeyError
-	return errors.As(err, &foreign) && slices.ContainsFunc(u.versions, func(v version) bool { return v.key == foreign.Key && v.owner == "" })
+	if !errors.As(err, &foreign) {
+		return false
+	}
+	return slices.ContainsFunc(u.versions, func(v version) bool { return v.key == foreign.Key && v.owner == "" })
 }
+
+// isCanceledLocked reports whether the call's context has been canceled.
+func (u *user) isCanceledLocked() bool { return !u.gaveUp.IsZero() }
 
 // isUnreachableLocked reports whether the client has had a fault that a resend can't hide.
 func (c *client) isUnreachableLocked() bool { return c.impaired || c.delay >= slow }
@@ -46,10 +55,10 @@ func (c *client) isUnreachableLocked() bool { return c.impaired || c.delay >= sl
 // isDelayedLocked reports whether the client may have had to wait for one of its messages.
 func (c *client) isDelayedLocked() bool { return c.impaired || c.delay >= late || c.unresponsive > 0 }
 
-// mayFailLocked reports whether the call was canceled or its client was closed or unreachable. Unlike
-// a brief delay, these faults excuse even a waiting call.
+// mayFailLocked reports whether the call was canceled or its client was closed or unreachable.
+// Unlike a brief delay, these faults excuse even a waiting call.
 func (u *user) mayFailLocked() bool {
-	return u.client.isUnreachableLocked() || u.client.closes || !u.gaveUp.IsZero()
+	return u.client.isUnreachableLocked() || u.client.closes || u.isCanceledLocked()
 }
 
 // isAffectedLocked reports whether any fault, however small, has hit this call or its client.
@@ -61,31 +70,49 @@ func (u *user) isAffectedLocked() bool {
 func (h *history) checkCalls() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// If no message is late, clients wait for nothing but messages. A longer run means that a
-	// notification was missed and only a periodic read revealed the change.
-	polls := slices.ContainsFunc(h.users, func(u *user) bool { return u.polls || u.expires })
-	if took := time.Since(h.start); took > pauses && h.worst < late && !h.rested && !h.disturbed && !polls && !delayed {
-		h.broken("the calls took %v, although no message was late", took)
-	}
+
+	h.checkDurationLocked()
 	for _, u := range h.users {
 		u.checkOutcomeLocked()
 	}
 }
 
-// checkOutcomeLocked checks that a waiting call acquired the lock, and that a non-waiting call either
-// acquired it or was blocked by a conflicting call. It skips:
-//   - Jobs and partitions, whose replicas may stay on standby.
-//   - Calls that were canceled, or whose client was closed or unreachable.
-//   - Non-waiting calls that any fault has affected, since even a brief delay can make them fail.
+// checkDurationLocked checks how long the calls took together.
+//
+// Guarantee: if no message is late, clients wait for nothing but messages. A longer run means that
+// a notification was missed and only a periodic read revealed the change.
+func (h *history) checkDurationLocked() {
+	waitsForTimer := slices.ContainsFunc(h.users, func(u *user) bool { return u.polls || u.expires })
+	heldUp := h.hadLateMessageLocked() || h.rested || h.disturbed || delayed
+	if waitsForTimer || heldUp {
+		return
+	}
+
+	if took := time.Since(h.start); took > pauses {
+		h.broken("the calls took %v, although no message was late", took)
+	}
+}
+
+// checkOutcomeLocked checks whether a call acquired the lock.
+//
+// Guarantee: a waiting call acquires the lock, and when several calls race for a free lock, one of
+// them wins.
 func (u *user) checkOutcomeLocked() {
-	if u.ended == 0 || u.polls || u.mayFailLocked() || !u.waits && u.isAffectedLocked() {
+	unfinished := u.ended == 0                      // already reported by [history.explore]
+	mayStandBy := u.polls                           // a replica need not get the job or a partition
+	affectedTry := !u.waits && u.isAffectedLocked() // even a brief delay can make it fail
+	if unfinished || mayStandBy || affectedTry || u.mayFailLocked() {
 		return
 	}
 	u.outcomeChecked = true
+
+	// DoAll gives up if it loses one lock while it acquires the other.
+	lostOtherLock := u.call.name == "DoAll" && u.client.robbed && errors.Is(u.err, locker.ErrLost)
+	if u.succeeded || lostOtherLock || u.foundForeignKeyLocked(u.err) {
+		return
+	}
+
 	switch {
-	case u.succeeded || u.foundForeignKeyLocked(u.err):
-	case u.call.name == "DoAll" && u.client.robbed && errors.Is(u.err, locker.ErrLost):
-		// DoAll gives up if it loses one lock while it acquires the other.
 	case u.waits:
 		u.broken("%s of %s returned without the lock: %v", u.call.name, u.name, u.err)
 	case !slices.ContainsFunc(u.users, u.blockedByLocked):
@@ -93,12 +120,24 @@ func (u *user) checkOutcomeLocked() {
 	}
 }
 
-// blockedByLocked reports whether the other call justifies rejecting this one. It must have acquired the
-// lock, before or afterward, because two callers must not reject each other. A call that a fault
-// has affected may have put a key without acquiring the lock, and the key may outlast the call.
+// blockedByLocked reports whether the other call justifies rejecting this one.
 func (u *user) blockedByLocked(other *user) bool {
-	if other == u || other.called > u.ended || u.reads() && other.reads() {
+	startedAfterward := other.called > u.ended
+	if !u.conflicts(other) || startedAfterward {
 		return false
 	}
-	return other.isAffectedLocked() || other.succeeded && (other.ended >= u.called || other.leaves)
+	if other.isAffectedLocked() {
+		return true // it may have put a key without acquiring the lock, and the key may outlast it
+	}
+
+	// It must have acquired the lock, before or afterward, because two callers must not reject each
+	// other.
+	overlapped := other.ended >= u.called || other.leaves
+	return other.succeeded && overlapped
+}
+
+// conflicts reports whether other is a different user, whose call can't share the lock with u's.
+func (u *user) conflicts(other *user) bool {
+	bothRead := u.reads() && other.reads()
+	return other != u && !bothRead
 }
