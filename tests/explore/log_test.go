@@ -29,3 +29,12 @@ func (h *history) printed() string {
 	}
 	return all.String()
 }
+
+// broken records a violation of a guarantee. It may be called with or without mu.
+func (h *history) broken(format string, args ...any) {
+	h.note("BROKEN: "+format, args...)
+
+	h.logging.Lock()
+	defer h.logging.Unlock()
+	h.violations = append(h.violations, fmt.Sprintf(format, args...))
+}

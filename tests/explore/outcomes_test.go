@@ -141,3 +141,56 @@ func (u *user) conflicts(other *user) bool {
 	bothRead := u.reads() && other.reads()
 	return other != u && !bothRead
 }
+
+// returned checks that a call returned in time, and that a fault explains its error, if any. ran
+// reports whether the user held the lock.
+func (u *user) returned(ran bool, err error) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	u.note("%s: %s returned %t, %v", u.name, u.call.name, ran, err)
+	u.checkPromptLocked()
+
+	if !ran {
+		u.err = err
+	}
+	if err != nil && !u.mayReturnLocked(ran, err) {
+		u.broken("%s of %s failed with an error that no fault explains: %v", u.call.name, u.name, err)
+	}
+}
+
+// checkPromptLocked checks how long an acquisition or a release took.
+//
+// Guarantee: a non-waiting acquisition or a release returns within the client's timeout plus
+// [grace]. A waiting or long-running call gets that much time after its context is canceled.
+func (u *user) checkPromptLocked() {
+	since := u.limitedSinceLocked()
+	if since.IsZero() {
+		return
+	}
+
+	limit := timeout + grace
+	if u.stored.After(since) {
+		// The release has its own timeout, which starts once the tick is stored.
+		limit += min(u.stored.Sub(since), timeout)
+	}
+	if took := time.Since(since); took > limit {
+		u.broken("%s: %s took %v", u.name, u.call.name, took)
+	}
+}
+
+// limitedSinceLocked returns when the call's time limit started, or zero if it has none.
+func (u *user) limitedSinceLocked() time.Time {
+	stillWaiting := u.waits && !u.succeeded
+	if !u.longRunning && !stillWaiting {
+		return u.since
+	}
+
+	if !u.isCanceledLocked() {
+		return time.Time{} // there is no limit until the context is canceled
+	}
+	if u.gaveUp.Before(u.since) {
+		return u.since
+	}
+	return u.gaveUp
+}
