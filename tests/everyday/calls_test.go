@@ -36,32 +36,22 @@ type call struct {
 type acquire func(ctx context.Context, c locker.Client, name string) locker.Report
 
 var calls = []call{
-	{name: "Client.Lock", noContext: true, use: func(u *use) error { return u.hold(u.Lock(u.name, ours, nil)) }},
+	{name: "Client.Lock", noContext: true, use: holding(plainLock)},
 	{name: "Client.Lock with quit", noContext: true, use: lockAndQuit},
-	{name: "Client.Unlock", noContext: true, use: func(u *use) error {
-		return errors.Join(u.keep(u.Lock(u.name, ours, nil)), u.Unlock(u.name, nil))
-	}},
-	{name: "Report.Unlock", use: func(u *use) error { return u.hold(u.LockWait(u.ctx, u.name, ours, nil)) }},
+	{name: "Client.Unlock", noContext: true, use: unlockByName},
+	{name: "Report.Unlock", use: holding(lockWait)},
 	{name: "Client.Close", noContext: true, use: closeWhileHolding},
-	{name: "Client.LockWait", rival: lock, use: func(u *use) error { return u.hold(u.LockWait(u.ctx, u.name, ours, nil)) }},
-	{name: "Client.WaitAtMost", rival: lock, use: func(u *use) error { return u.WaitAtMost(time.Hour).Do(u.ctx, u.name, ours, u.work) }},
+	{name: "Client.LockWait", rival: lock, use: holding(lockWait)},
+	{name: "Client.WaitAtMost", rival: lock, use: func(u *use) error {
+		return u.WaitAtMost(time.Hour).Do(u.ctx, u.name, ours, u.work)
+	}},
 	{name: "Client.Do", rival: lock, use: func(u *use) error { return u.Do(u.ctx, u.name, ours, u.work) }},
 	{name: "Client.TryDo", use: func(u *use) error { return ran(u.TryDo(u.ctx, u.name, ours, u.work)) }},
-	{name: "Client.DoAll", rival: lock, use: func(u *use) error {
-		return u.DoAll(u.ctx, []string{u.name, u.name + "2"}, ours, func(ctx context.Context, _ []int64) error { return u.work(ctx, 0) })
-	}},
+	{name: "Client.DoAll", rival: lock, use: doAll},
 	{name: "Client.Lead", rival: lock, use: func(u *use) error { return u.Lead(u.ctx, u.name, ours, u.work) }},
 	{name: "Client.Once", use: func(u *use) error { return ran(u.Once(u.ctx, u.name, ours, time.Now(), u.work)) }},
-	{name: "Client.Schedule", use: func(u *use) error {
-		return u.untilWorked(func(ctx context.Context, work func(context.Context) error) error {
-			return u.Schedule(ctx, u.name, ours, everySecond{}, func(ctx context.Context, _ time.Time, _ int64) error { return work(ctx) })
-		})
-	}},
-	{name: "Client.Share", use: func(u *use) error {
-		return u.untilWorked(func(ctx context.Context, work func(context.Context) error) error {
-			return u.Share(ctx, u.name, ours, 1, func(ctx context.Context, _ int, _ int64) error { return work(ctx) })
-		})
-	}},
+	{name: "Client.Schedule", use: scheduleJob},
+	{name: "Client.Share", use: sharePartition},
 
 	{name: "Client.Get", rival: lock, noContext: true, use: func(u *use) error {
 		value, err := u.Get(u.name)
@@ -77,32 +67,42 @@ var calls = []call{
 	}},
 	{name: "Client.Watch", rival: lock, use: watch},
 	{name: "Client.Follow", rival: lock, use: func(u *use) error {
-		return untilFree(u.Follow(u.ctx, u.name, func(h locker.Holder) error { return u.observe(h.Value) }))
+		err := u.Follow(u.ctx, u.name, func(h locker.Holder) error { return u.observe(h.Value) })
+		return untilFree(err)
 	}},
 	{name: "Client.FollowShare", rival: slot, use: func(u *use) error {
-		return untilFree(u.FollowShare(u.ctx, u.name, func(workers map[int]string) error { return u.observe(workers[0]) }))
+		err := u.FollowShare(u.ctx, u.name, func(workers map[int]string) error { return u.observe(workers[0]) })
+		return untilFree(err)
 	}},
 
-	{name: "Semaphore.Lock", use: func(u *use) error { return u.hold(u.Semaphore(u.name, 1).Lock(u.ctx, ours)) }},
-	{name: "Semaphore.LockWait", rival: slot, use: func(u *use) error { return u.hold(u.Semaphore(u.name, 1).LockWait(u.ctx, ours)) }},
-	{name: "Semaphore.Do", rival: slot, use: func(u *use) error { return u.Semaphore(u.name, 1).Do(u.ctx, ours, u.workInSlot) }},
-	{name: "Semaphore.TryDo", use: func(u *use) error { return ran(u.Semaphore(u.name, 1).TryDo(u.ctx, ours, u.workInSlot)) }},
+	{name: "Semaphore.Lock", use: holding(trySlot)},
+	{name: "Semaphore.LockWait", rival: slot, use: holding(slotWait)},
+	{name: "Semaphore.Do", rival: slot, use: func(u *use) error {
+		return u.Semaphore(u.name, 1).Do(u.ctx, ours, u.workInSlot)
+	}},
+	{name: "Semaphore.TryDo", use: func(u *use) error {
+		return ran(u.Semaphore(u.name, 1).TryDo(u.ctx, ours, u.workInSlot))
+	}},
 
-	{name: "RWLock.Lock to read", use: func(u *use) error { return u.hold(u.ReadLock(u.name).Lock(u.ctx, ours)) }},
-	{name: "RWLock.LockWait to read", rival: write, use: func(u *use) error { return u.hold(u.ReadLock(u.name).LockWait(u.ctx, ours)) }},
-	{name: "RWLock.Do to write", rival: read, use: func(u *use) error { return u.WriteLock(u.name).Do(u.ctx, ours, u.work) }},
-	{name: "RWLock.TryDo to write", use: func(u *use) error { return ran(u.WriteLock(u.name).TryDo(u.ctx, ours, u.work)) }},
+	{name: "RWLock.Lock to read", use: holding(tryRead)},
+	{name: "RWLock.LockWait to read", rival: write, use: holding(readWait)},
+	{name: "RWLock.Do to write", rival: read, use: func(u *use) error {
+		return u.WriteLock(u.name).Do(u.ctx, ours, u.work)
+	}},
+	{name: "RWLock.TryDo to write", use: func(u *use) error {
+		return ran(u.WriteLock(u.name).TryDo(u.ctx, ours, u.work))
+	}},
 
-	{name: "Client.TryLock", use: func(u *use) error { return u.hold(u.TryLock(u.ctx, u.name, ours)) }},
+	{name: "Client.TryLock", use: holding(tryLock)},
 	{name: "Client.Holder", rival: lock, use: func(u *use) error {
 		h, err := u.Holder(u.ctx, u.name)
 		return cmp.Or(err, want(h.Value, theirs), want(h.Token, u.rival.Token))
 	}},
 
-	{name: "Report.Contended", use: yieldTo(lock, func(u *use) locker.Report { return u.TryLock(u.ctx, u.name, ours) })},
-	{name: "Report.Contended of a slot", use: yieldTo(slot, func(u *use) locker.Report { return u.Semaphore(u.name, 1).Lock(u.ctx, ours) })},
-	{name: "Report.Contended of a reader", use: yieldTo(write, func(u *use) locker.Report { return u.ReadLock(u.name).Lock(u.ctx, ours) })},
-	{name: "Report.Contended of a writer", use: yieldTo(read, func(u *use) locker.Report { return u.WriteLock(u.name).Lock(u.ctx, ours) })},
+	{name: "Report.Contended", use: yieldTo(lock, tryLock)},
+	{name: "Report.Contended of a slot", use: yieldTo(slot, trySlot)},
+	{name: "Report.Contended of a reader", use: yieldTo(write, tryRead)},
+	{name: "Report.Contended of a writer", use: yieldTo(read, tryWrite)},
 
 	{name: "Report.Detach", use: detach},
 	{name: "Client.Close after Detach", noContext: true, use: closeAfterDetach},
@@ -122,8 +122,12 @@ func TestEveryMethodHasARow(t *testing.T) {
 		method, _, _ := strings.Cut(c.name, " ")
 		covered = append(covered, method)
 	}
+
 	for _, typ := range []reflect.Type{
-		reflect.TypeFor[*locker.Client](), reflect.TypeFor[*locker.Report](), reflect.TypeFor[*locker.Semaphore](), reflect.TypeFor[*locker.RWLock](),
+		reflect.TypeFor[*locker.Client](),
+		reflect.TypeFor[*locker.Report](),
+		reflect.TypeFor[*locker.Semaphore](),
+		reflect.TypeFor[*locker.RWLock](),
 	} {
 		for m := range typ.Methods() {
 			if name := typ.Elem().Name() + "." + m.Name; !slices.Contains(covered, name) {
@@ -132,6 +136,19 @@ func TestEveryMethodHasARow(t *testing.T) {
 		}
 	}
 }
+
+// These functions acquire a lock for the client under test.
+
+func plainLock(u *use) locker.Report { return u.Lock(u.name, ours, nil) }
+func tryLock(u *use) locker.Report   { return u.TryLock(u.ctx, u.name, ours) }
+func lockWait(u *use) locker.Report  { return u.LockWait(u.ctx, u.name, ours, nil) }
+func trySlot(u *use) locker.Report   { return u.Semaphore(u.name, 1).Lock(u.ctx, ours) }
+func slotWait(u *use) locker.Report  { return u.Semaphore(u.name, 1).LockWait(u.ctx, ours) }
+func tryRead(u *use) locker.Report   { return u.ReadLock(u.name).Lock(u.ctx, ours) }
+func readWait(u *use) locker.Report  { return u.ReadLock(u.name).LockWait(u.ctx, ours) }
+func tryWrite(u *use) locker.Report  { return u.WriteLock(u.name).Lock(u.ctx, ours) }
+
+// These functions acquire a lock for its rival.
 
 func lock(ctx context.Context, c locker.Client, name string) locker.Report {
 	return c.LockWait(ctx, name, theirs, nil)
@@ -163,6 +180,9 @@ func ran(ran bool, err error) error {
 	return err
 }
 
+// noWork is a callback that returns immediately.
+func noWork(context.Context, int64) error { return nil }
+
 // work is the callback that runs under a lock. It blocks until the trial lets the call finish.
 func (u *use) work(ctx context.Context, _ int64) error {
 	u.acquired.Store(true)
@@ -188,18 +208,45 @@ func (u *use) keep(r locker.Report) error {
 	if r.Msg != locker.Success {
 		return cmp.Or(r.Err, errors.New("the lock is already held"))
 	}
+
 	ctx, cancel := r.Context(u.ctx)
 	defer cancel()
 	return u.work(ctx, r.Token)
 }
 
-// hold does the work under a lock, and releases it.
-func (u *use) hold(r locker.Report) error { return errors.Join(u.keep(r), r.Unlock()) }
+// holding returns a call that acquires a lock, does the work under it, and releases it.
+func holding(acquire func(*use) locker.Report) func(*use) error {
+	return func(u *use) error {
+		r := acquire(u)
+		err := u.keep(r)
+		return errors.Join(err, r.Unlock())
+	}
+}
+
+func doAll(u *use) error {
+	names := []string{u.name, u.name + "2"}
+	return u.DoAll(u.ctx, names, ours, func(ctx context.Context, _ []int64) error { return u.work(ctx, 0) })
+}
+
+func scheduleJob(u *use) error {
+	return u.untilWorked(func(ctx context.Context, work func(context.Context) error) error {
+		job := func(ctx context.Context, _ time.Time, _ int64) error { return work(ctx) }
+		return u.Schedule(ctx, u.name, ours, everySecond{}, job)
+	})
+}
+
+func sharePartition(u *use) error {
+	return u.untilWorked(func(ctx context.Context, work func(context.Context) error) error {
+		worker := func(ctx context.Context, _ int, _ int64) error { return work(ctx) }
+		return u.Share(ctx, u.name, ours, 1, worker)
+	})
+}
 
 // untilWorked cancels a long-running call once it has done the work.
 func (u *use) untilWorked(run func(ctx context.Context, work func(context.Context) error) error) error {
 	ctx, cancel := context.WithCancel(u.ctx)
 	defer cancel()
+
 	err := run(ctx, func(ctx context.Context) error {
 		err := u.work(ctx, 0)
 		if err == nil {
@@ -207,7 +254,9 @@ func (u *use) untilWorked(run func(ctx context.Context, work func(context.Contex
 		}
 		return err
 	})
-	if ctx.Err() != nil && u.ctx.Err() == nil && errors.Is(err, context.Canceled) {
+
+	canceledAfterWork := ctx.Err() != nil && u.ctx.Err() == nil
+	if canceledAfterWork && errors.Is(err, context.Canceled) {
 		return nil
 	}
 	return cmp.Or(err, errors.New("returned without doing the work"))
@@ -219,9 +268,16 @@ func (everySecond) Next(t time.Time) time.Time { return t.Truncate(time.Second).
 
 func lockAndQuit(u *use) error {
 	quit := make(chan bool)
-	err := u.keep(u.Lock(u.name, ours, quit))
+	r := u.Lock(u.name, ours, quit)
+	err := u.keep(r)
 	close(quit)
 	return err
+}
+
+func unlockByName(u *use) error {
+	r := u.Lock(u.name, ours, nil)
+	err := u.keep(r)
+	return errors.Join(err, u.Unlock(u.name, nil))
 }
 
 func closeWhileHolding(u *use) error {
@@ -229,7 +285,9 @@ func closeWhileHolding(u *use) error {
 	if err != nil {
 		return err
 	}
-	err = u.keep(c.Lock(u.name, ours, nil))
+
+	r := c.Lock(u.name, ours, nil)
+	err = u.keep(r)
 	return errors.Join(err, c.Close())
 }
 
@@ -254,8 +312,11 @@ func untilFree(err error) error {
 
 // watch stops Watch through its quit channel when the context is done.
 func watch(u *use) error {
-	values, quit, returned := make(chan string), make(chan bool), make(chan error)
+	values := make(chan string)
+	quit := make(chan bool)
+	returned := make(chan error)
 	go func() { returned <- u.Watch(u.name, values, quit) }()
+
 	var err error
 	for err == nil {
 		select {
@@ -267,6 +328,7 @@ func watch(u *use) error {
 			return untilFree(err)
 		}
 	}
+
 	close(quit)
 	return errors.Join(untilFree(err), <-returned)
 }

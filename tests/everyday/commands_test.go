@@ -12,8 +12,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/PumpkinSeed/locker"
 )
 
 // A command exercises one form of a subcommand of locker from start to finish, as a black box. It
@@ -39,18 +37,28 @@ const acquireLine = "acquire -ttl 1h -value " + ours + " NAME"
 
 var commands = []command{
 	{line: "run NAME", begin: acquires, finish: releases("")},
-	{line: "run NAME", variant: "behind a holder", begin: steps(blocked, started, queues), finish: steps(unblocked, prints(jobStarted), releases(""))},
+	{
+		line:    "run NAME",
+		variant: "behind a holder",
+		begin:   steps(blocked, started, queues),
+		finish:  steps(unblocked, prints(jobStarted), releases("")),
+	},
 	{line: "run -try NAME", variant: "behind a holder", finish: steps(blocked, exits(statusBusy), skipsJob)},
 	{line: "run -every 24h NAME", begin: acquires, finish: steps(releases(""), recordsTick("T00:00:00Z"))},
-	{line: "run -once " + onceTick + " NAME", begin: acquires, finish: steps(releases(""), recordsTick(onceTick), exits(0), skipsJob)},
+	{
+		line:   "run -once " + onceTick + " NAME",
+		begin:  acquires,
+		finish: steps(releases(""), recordsTick(onceTick), exits(0), skipsJob),
+	},
 	{line: "run -s NAME", begin: acquires, finish: releases(readerKey)},
 	{line: "run -x NAME", begin: acquires, finish: releases(writerKey)},
 	{line: "run -n 2 NAME", begin: acquires, finish: releases(slotKey)},
 
 	{
-		line: acquireLine, variant: "behind a holder, then release",
-		begin:  steps(blocked, started, queues),
-		finish: steps(unblocked, detaches),
+		line:    acquireLine,
+		variant: "behind a holder, then release",
+		begin:   steps(blocked, started, queues),
+		finish:  steps(unblocked, detaches),
 	},
 	{line: acquireLine + " -try", variant: "behind a holder", finish: steps(blocked, exits(statusBusy), heldBy("", theirs))},
 	{line: "extend -token TOKEN NAME", finish: steps(rivalDetaches, exits(0), rivalReleases)},
@@ -90,16 +98,19 @@ func (c command) subcommand() string { return strings.Fields(c.line)[0] }
 func testEverySubcommandHasARow(t *testing.T, binary string) {
 	out, err := exec.CommandContext(t.Context(), binary, "completion", "words", "", "").Output()
 	require.NoError(t, err)
+
 	var offered []string
 	for line := range strings.Lines(string(out)) {
 		if fields := strings.Fields(line); len(fields) > 0 && !strings.HasPrefix(fields[0], "-") {
 			offered = append(offered, fields[0])
 		}
 	}
+
 	covered := slices.Clone(offlineSubcommands)
 	for _, c := range commands {
 		covered = append(covered, c.subcommand())
 	}
+
 	require.Subset(t, offered, covered, "the completions must list every subcommand")
 	for _, name := range offered {
 		if !slices.Contains(covered, name) {
@@ -157,12 +168,15 @@ type object struct {
 func printsJSON(want object) step {
 	return func(in *invocation) error {
 		return in.await(fmt.Sprintf("%+v as JSON", want), func(stdout string) bool {
+			lastBreak := strings.LastIndex(strings.TrimSpace(stdout), "\n")
+			lastLine := stdout[lastBreak+1:]
+
 			var got struct {
 				object
 				Name string
 			}
-			last := stdout[strings.LastIndex(strings.TrimSpace(stdout), "\n")+1:]
-			return json.Unmarshal([]byte(last), &got) == nil && got.Name == in.name && got.object == want
+			err := json.Unmarshal([]byte(lastLine), &got)
+			return err == nil && got.Name == in.name && got.object == want
 		})
 	}
 }
@@ -171,12 +185,16 @@ func printsJSON(want object) step {
 func heldBy(suffix, value string) step {
 	return func(in *invocation) error {
 		holders, err := in.holders()
-		if err == nil && !slices.ContainsFunc(holders, func(h locker.Holder) bool {
-			return strings.HasPrefix(h.Name, in.name+suffix) && strings.HasSuffix(h.Value, value)
-		}) {
-			return in.errorf("%s%s is not held by %q: %+v", in.name, suffix, value, holders)
+		if err != nil {
+			return err
 		}
-		return err
+
+		for _, h := range holders {
+			if strings.HasPrefix(h.Name, in.name+suffix) && strings.HasSuffix(h.Value, value) {
+				return nil
+			}
+		}
+		return in.errorf("%s%s is not held by %q: %+v", in.name, suffix, value, holders)
 	}
 }
 
@@ -185,10 +203,13 @@ var acquires = steps(started, prints(jobStarted))
 
 // releases expects `locker run` to still hold its lock, and to release it when the job exits.
 func releases(suffix string) step {
-	return steps(heldBy(suffix, ours), func(in *invocation) error {
-		in.stdin.Close()
-		return in.exit(progress, 0)
-	}, (*invocation).isFree)
+	return steps(heldBy(suffix, ours), exitsWithJob, (*invocation).isFree)
+}
+
+// exitsWithJob lets the job exit, and expects `locker run` to succeed.
+func exitsWithJob(in *invocation) error {
+	in.stdin.Close()
+	return in.exit(progress, 0)
 }
 
 // detaches expects `locker acquire` to exit with the lock held, and its token to release the lock.
@@ -199,11 +220,13 @@ func detaches(in *invocation) error {
 	if err := heldBy("", ours)(in); err != nil {
 		return err
 	}
-	release, err := in.spawn("release -force -token " + in.stdout.String() + " NAME")
-	if err == nil {
-		err = release.exit(progress, 0)
-	}
+
+	token := in.stdout.String()
+	release, err := in.spawn("release -force -token " + token + " NAME")
 	if err != nil {
+		return wrap("release", err)
+	}
+	if err := release.exit(progress, 0); err != nil {
 		return wrap("release", err)
 	}
 	return in.isFree()
@@ -212,7 +235,7 @@ func detaches(in *invocation) error {
 // queues polls etcd until it shows the command as a waiter. No call of the API reports that event.
 func queues(in *invocation) error {
 	deadline := time.After(progress)
-	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
+	for pause := minPoll; ; pause = min(2*pause, maxPoll) {
 		select {
 		case <-in.exited:
 			return in.errorf("ended (%v) instead of waiting", in.cmd.ProcessState)
@@ -220,7 +243,9 @@ func queues(in *invocation) error {
 			return in.errorf("did not join the queue within %v", progress)
 		case <-time.After(pause):
 		}
-		if holders, _ := in.holders(); len(holders) == 1 && len(holders[0].Waiters) == 1 {
+
+		holders, _ := in.holders() // after an error, poll again
+		if len(holders) == 1 && len(holders[0].Waiters) == 1 {
 			return skipsJob(in)
 		}
 	}
@@ -254,19 +279,22 @@ func rivalHolds(suffix, value string) step {
 	return func(in *invocation) error {
 		ctx, cancel := in.context()
 		defer cancel()
-		return wrap("rival", in.trial.rival.LockWait(ctx, in.name+suffix, value, nil).Err)
+
+		r := in.trial.rival.LockWait(ctx, in.name+suffix, value, nil)
+		return wrap("rival", r.Err)
 	}
 }
 
 // rivalDetaches has the rival acquire the lock and detach it.
-func rivalDetaches(in *invocation) error {
+func rivalDetaches(in *invocation) (err error) {
 	ctx, cancel := in.context()
 	defer cancel()
-	r := in.trial.rival.LockWait(ctx, in.name, theirs, nil)
-	err := r.Err
-	if err == nil {
-		in.token, err = r.Detach(ctx, time.Hour)
+
+	r := lock(ctx, in.trial.rival, in.name)
+	if r.Err != nil {
+		return wrap("rival", r.Err)
 	}
+	in.token, err = r.Detach(ctx, time.Hour)
 	return wrap("rival", err)
 }
 
@@ -281,7 +309,7 @@ func terminates(in *invocation) error {
 	if err := in.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		return in.errorf("SIGTERM: %v", err)
 	}
-	return in.exit(progress, 0, 128+int(syscall.SIGTERM))
+	return in.exit(progress, 0, signalStatus(syscall.SIGTERM))
 }
 
 func quits(in *invocation) error {
@@ -295,18 +323,20 @@ func quits(in *invocation) error {
 func evictsHolder(in *invocation) error {
 	in.short = true // release waits for the holder to notice the loss, which takes up to a TTL
 	holder, err := in.spawn("run NAME")
-	if err == nil {
-		err = holder.prints(jobStarted)
-	}
 	if err != nil {
 		return wrap("holder", err)
 	}
+	if err := holder.prints(jobStarted); err != nil {
+		return wrap("holder", err)
+	}
+
 	if err := in.start(); err != nil {
 		return err
 	}
 	if err := in.exit(shortTTL+progress, 0); err != nil {
 		return err
 	}
+
 	if err := holder.exit(progress, statusLost); err != nil {
 		return wrap("holder", err)
 	}

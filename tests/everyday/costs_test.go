@@ -32,39 +32,23 @@ type cost struct {
 
 func costs() []cost {
 	all := []cost{
-		{"connect", func(*trial, func()) error { return nil }},
-		{"second minute, idle", func(_ *trial, reset func()) error { return secondMinute(reset) }},
-		{"second minute, holding", func(t *trial, reset func()) error {
-			if r := t.client.Lock(t.newName(), ours, nil); r.Err != nil {
-				return r.Err
-			}
-			return secondMinute(reset)
-		}},
-		{"second minute, after a release", func(t *trial, reset func()) error {
-			if err := t.client.Lock(t.newName(), ours, nil).Unlock(); err != nil {
-				return err
-			}
-			return secondMinute(reset)
-		}},
-		{"second minute, waiting", func(t *trial, reset func()) error {
-			t.call = call{rival: lock, use: func(u *use) error { return u.hold(u.LockWait(u.ctx, u.name, ours, nil)) }}
-			if _, err := t.begin(t.client, t.rival); err != nil {
-				return err
-			}
-			return secondMinute(reset)
-		}},
+		{name: "connect", measure: func(*trial, func()) error { return nil }},
+		secondMinute("idle", func(*trial) error { return nil }),
+		secondMinute("holding", func(t *trial) error {
+			return t.client.Lock(t.newName(), ours, nil).Err
+		}),
+		secondMinute("after a release", func(t *trial) error {
+			return t.client.Lock(t.newName(), ours, nil).Unlock()
+		}),
+		secondMinute("waiting", func(t *trial) error {
+			t.call = call{rival: lock, use: holding(lockWait)}
+			_, err := t.begin(t.client, t.rival)
+			return err
+		}),
 	}
+
 	for _, c := range calls {
-		all = append(all, cost{c.name, func(t *trial, reset func()) error {
-			reset()
-			t.call = c
-			u, err := t.begin(t.client, t.rival)
-			if err != nil {
-				return err
-			}
-			time.Sleep(quiesce)
-			return u.finish()
-		}})
+		all = append(all, cost{name: c.name, measure: c.measure})
 	}
 	return all
 }
@@ -72,40 +56,76 @@ func costs() []cost {
 // quiesce is the virtual time in which a call's background requests finish.
 const quiesce = 200 * time.Millisecond
 
-func secondMinute(reset func()) error {
-	time.Sleep(time.Minute + quiesce)
+// secondMinute returns the cost of a client's second minute in the state that enter puts it in.
+func secondMinute(state string, enter func(*trial) error) cost {
+	measure := func(t *trial, reset func()) error {
+		if err := enter(t); err != nil {
+			return err
+		}
+
+		time.Sleep(time.Minute + quiesce)
+		reset()
+		time.Sleep(time.Minute - quiesce) // [cost.count] waits for the rest
+		return nil
+	}
+	return cost{name: "second minute, " + state, measure: measure}
+}
+
+// measure runs the call from start to finish, and excludes the cost of connecting.
+func (c call) measure(t *trial, reset func()) error {
 	reset()
-	time.Sleep(time.Minute - quiesce)
-	return nil
+	t.call = c
+	u, err := t.begin(t.client, t.rival)
+	if err != nil {
+		return err
+	}
+
+	time.Sleep(quiesce)
+	return u.finish()
 }
 
 func TestCosts(t *testing.T) {
+	const path = "testdata/costs.txt"
+	measured := measureCosts(t)
+	if *update {
+		require.NoError(t, os.WriteFile(path, []byte(measured), 0o666))
+	}
+
+	checkedIn, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.Equal(t, string(checkedIn), measured)
+}
+
+// measureCosts returns a table for each TTL, with a row for each cost and a column for each setup.
+func measureCosts(t *testing.T) string {
+	const padding = 2
 	var text strings.Builder
 	text.WriteString(costsHeader)
-	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	table := tabwriter.NewWriter(&text, 0, 0, padding, ' ', 0)
+	columns := virtualSetups(situation{})
+
 	for _, ttl := range ttls {
 		fmt.Fprintf(table, "\nTTL %v", ttl)
-		for _, setup := range virtualSetups(situation{}) {
+		for _, setup := range columns {
 			fmt.Fprint(table, "\t", setup.name)
 		}
 		fmt.Fprintln(table)
+
 		for _, cost := range costs() {
 			fmt.Fprint(table, cost.name)
-			for _, setup := range virtualSetups(situation{}) {
-				fmt.Fprint(table, "\t", cost.count(t, setup, ttl))
+			for _, setup := range columns {
+				cell := cost.count(t, setup, ttl)
+				fmt.Fprint(table, "\t", cell)
 			}
 			fmt.Fprintln(table)
 		}
 	}
+
 	table.Flush()
-	if *update {
-		require.NoError(t, os.WriteFile("testdata/costs.txt", []byte(text.String()), 0o666))
-	}
-	checkedIn, err := os.ReadFile("testdata/costs.txt")
-	require.NoError(t, err)
-	require.Equal(t, string(checkedIn), text.String())
+	return text.String()
 }
 
+// count measures the cost on a new cluster, and formats it as requests+logins.
 func (c cost) count(t *testing.T, setup setup, ttl time.Duration) (cell string) {
 	simnet.Run(t, func(t *testing.T) {
 		cluster := newVirtualCluster(t, situation{})
@@ -113,9 +133,13 @@ func (c cost) count(t *testing.T, setup setup, ttl time.Duration) (cell string) 
 		w.rival = w.connectRival(bystanders, time.Minute)
 		trial := &trial{world: w, setup: setup, ttl: ttl}
 		require.NoError(t, trial.connect())
-		require.NoError(t, c.measure(trial, func() { cluster.take(cluster.sent) }))
+
+		reset := func() { cluster.takeSent() }
+		require.NoError(t, c.measure(trial, reset))
 		time.Sleep(quiesce)
-		sent, requests := cluster.take(cluster.sent), 0
+
+		sent := cluster.takeSent()
+		requests := 0
 		for _, n := range sent {
 			requests += n
 		}

@@ -32,6 +32,7 @@ func detach(u *use) error {
 		}
 		return err
 	}
+
 	token, err := r.Detach(u.ctx, detachedTTL)
 	switch {
 	case err != nil:
@@ -47,18 +48,21 @@ func detach(u *use) error {
 // detachInOutage expects Detach to fail, and the lock to be released once etcd is back, even if the
 // requests arrive late.
 func detachInOutage(u *use, r locker.Report) {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(u.ctx), 100*time.Millisecond)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(u.ctx), outageDeadline)
 	defer cancel()
+
 	began := time.Now()
 	_, err := r.Detach(ctx, detachedTTL)
 	took := time.Since(began)
+
 	u.afterOutage = func(ctx context.Context) error {
 		switch {
 		case err == nil:
 			return errors.New("Detach succeeded without etcd")
-		case took > 100*time.Millisecond+prompt:
+		case took > outageDeadline+prompt:
 			return fmt.Errorf("Detach took %v despite its context", took)
 		}
+
 		next := lock(ctx, u.other, u.name)
 		return wrap("after a failed Detach", cmp.Or(next.Err, next.Unlock()))
 	}
@@ -70,10 +74,13 @@ func closeAfterDetach(u *use) error {
 	if err != nil {
 		return err
 	}
+
 	r := detached(u.ctx, c, u.name)
-	if err := errors.Join(r.Err, c.Close()); err != nil {
+	closeErr := c.Close()
+	if err := errors.Join(r.Err, closeErr); err != nil {
 		return err
 	}
+
 	u.afterOutage = func(ctx context.Context) error { return u.other.Release(ctx, u.name, r.Token) }
 	if err := u.pause(); err != nil {
 		return err
@@ -83,69 +90,99 @@ func closeAfterDetach(u *use) error {
 
 // extend extends the rival's detached lock before and after the midpoint, and tries a stale token.
 func extend(u *use) error {
-	token := u.rival.Token
-	once := func(ctx context.Context) error {
-		began := time.Now()
-		until, err := u.Extend(ctx, u.name, token)
-		if err == nil && (until.Before(began.Add(detachedTTL*9/10)) || until.After(time.Now().Add(detachedTTL))) {
-			return fmt.Errorf("a TTL of %v was extended by %v", detachedTTL, until.Sub(began))
-		}
-		return err
-	}
-	u.afterOutage = once
-	if err := once(u.ctx); err != nil {
+	u.afterOutage = u.extendOnce
+	if err := u.extendOnce(u.ctx); err != nil {
 		return err
 	}
 	if err := u.pause(); err != nil {
 		return err
 	}
-	if err := once(u.ctx); err != nil {
+	if err := u.extendOnce(u.ctx); err != nil {
 		return err
 	}
-	_, err := u.Extend(u.ctx, u.name, token-1)
-	return errors.Join(wantLost(err), wrap("other client", u.other.Release(u.ctx, u.name, token)))
+
+	token := u.rival.Token
+	_, staleErr := u.Extend(u.ctx, u.name, token-1)
+	releaseErr := u.other.Release(u.ctx, u.name, token)
+	return errors.Join(wantLost(staleErr), wrap("other client", releaseErr))
+}
+
+// extendOnce extends the rival's detached lock.
+//
+// Guarantee: Extend restarts the TTL, and returns its end less a safety margin of a tenth.
+func (u *use) extendOnce(ctx context.Context) error {
+	began := time.Now()
+	until, err := u.Extend(ctx, u.name, u.rival.Token)
+	if err != nil {
+		return err
+	}
+
+	earliest := began.Add(detachedTTL * 9 / 10)
+	latest := time.Now().Add(detachedTTL)
+	if until.Before(earliest) || until.After(latest) {
+		return fmt.Errorf("a TTL of %v was extended by %v", detachedTTL, until.Sub(began))
+	}
+	return nil
 }
 
 // release releases the rival's detached lock to a waiter, and then tries the stale token.
 func release(u *use) error {
 	token := u.rival.Token
-	if token == 0 { // a call that starts during an outage has no rival
-		return u.Release(u.ctx, u.name, 1)
+	if token == 0 {
+		// A call that starts during an outage has no rival.
+		return u.Release(u.ctx, u.name, 1 /* any token */)
 	}
+
 	u.afterOutage = func(ctx context.Context) error { return u.Release(ctx, u.name, token) }
 	if err := u.pause(); err != nil {
 		return err
 	}
-	turn, err := u.enqueue(lock, nil)
+
+	turn, err := u.enqueue(lock, nil /* only poll */)
 	if err != nil {
 		return err
 	}
-	var successor locker.Holder
-	released, errChanged := false, errors.New("the holder has changed")
-	err = u.other.Follow(u.ctx, u.name, func(h locker.Holder) error {
-		switch {
-		case h.Token != token:
-			successor = h
-			return errChanged
-		case released:
-			return nil
-		}
-		released = true
-		return u.Release(u.ctx, u.name, token)
-	})
-	switch {
-	case !errors.Is(err, errChanged):
+	successor, err := u.handOff(token)
+	if err != nil {
 		return err
-	case !released:
-		return errors.New("the lock changed before Release")
-	case successor.Token == 0:
-		return errors.New("Release freed the lock instead of handing it to the waiter")
 	}
 	next := <-turn
 	if next.Err != nil {
 		return wrap("waiter", next.Err)
 	}
-	return errors.Join(want(successor.Token, next.Token), wantLost(u.Release(u.ctx, u.name, token)), wrap("waiter", next.Unlock()))
+
+	staleErr := u.Release(u.ctx, u.name, token)
+	unlockErr := next.Unlock()
+	return errors.Join(want(successor.Token, next.Token), wantLost(staleErr), wrap("waiter", unlockErr))
+}
+
+// handOff releases a detached lock while the other client follows it, and returns the next holder.
+//
+// Guarantee: a release hands the lock to the first waiter, so the lock is never free in between.
+func (u *use) handOff(token int64) (successor locker.Holder, err error) {
+	errChanged := errors.New("the holder has changed")
+	released := false
+	err = u.other.Follow(u.ctx, u.name, func(h locker.Holder) error {
+		if h.Token != token {
+			successor = h
+			return errChanged
+		}
+		if released {
+			return nil
+		}
+		released = true
+		return u.Release(u.ctx, u.name, token)
+	})
+
+	switch {
+	case !errors.Is(err, errChanged):
+		return locker.Holder{}, err
+	case !released:
+		return locker.Holder{}, errors.New("the lock changed before Release")
+	case successor.Token == 0:
+		return locker.Holder{}, errors.New("Release freed the lock instead of handing it to the waiter")
+	}
+	return successor, nil
 }
 
 func wantLost(err error) error {

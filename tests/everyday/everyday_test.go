@@ -43,8 +43,13 @@ var (
 	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")
 )
 
-// ttls are the default TTL and the recommended one.
-var ttls = []time.Duration{5 * time.Second, 15 * time.Second}
+const (
+	defaultTTL     = 5 * time.Second
+	recommendedTTL = 15 * time.Second
+)
+
+// ttls are the TTLs of the matrix.
+var ttls = []time.Duration{defaultTTL, recommendedTTL}
 
 func TestMain(m *testing.M) {
 	etcd.IgnoreSuspension()
@@ -69,15 +74,20 @@ func TestVirtual(t *testing.T) {
 
 func testCell(t *testing.T, situation situation, setup setup, ttl time.Duration) {
 	w := newWorld(t, newVirtualCluster(t, situation), setup.auth)
-	w.duration, w.spread = ttl+time.Second, ttl/2 // covers every phase of the keepalive cycle
+	w.duration = ttl + time.Second
+	w.spread = ttl / 2 // covers every phase of the keepalive cycle
+
 	var trials []*trial
 	for _, call := range calls {
-		if regexp.MustCompile(*rows).MatchString(call.name) {
+		if matches(*rows, call.name) {
 			trials = append(trials, &trial{world: w, call: call, setup: setup, ttl: ttl})
 		}
 	}
 	w.run(situation, trials)
 }
+
+// matches reports whether a flag's regular expression selects a name. An empty one selects all.
+func matches(pattern, name string) bool { return regexp.MustCompile(pattern).MatchString(name) }
 
 // TestReal runs every situation, and spreads the setups and TTLs over the calls. Without -full,
 // each failure gets half of the calls, and only one way to authenticate (see [runsByDefault]); the
@@ -86,58 +96,102 @@ func TestReal(t *testing.T) {
 	binary := buildLocker(t)
 	t.Run("every subcommand has a row", func(t *testing.T) { testEverySubcommandHasARow(t, binary) })
 
-	var healthy, healthyCommands, slow, others []func()
 	var allCommands sync.Mutex // held by the failure that runs every command, which takes a full core
-	for i, situation := range situations {
-		for _, auth := range auths {
-			run := func(part string, calls, commands bool) func() {
-				return func() {
-					t.Run(situation.name+"/"+string(auth)+part, func(t *testing.T) {
-						w := newWorld(t, newRealCluster(t, situation, auth), auth)
-						w.duration, w.spread = ttls[0]+500*time.Millisecond, time.Second
-						var trials []*trial
-						var invocations []participant
-						if calls {
-							trials = callTrials(w, situation, uint64(i))
-						}
-						if commands {
-							invocations = commandTrials(w, binary, situation, uint64(i))
-						}
-						w.run(situation, trials, invocations...)
-					})
-				}
+	runAll := func(cells []realCell, parallel int) {
+		syncutil.ForEach(cells, parallel, func(c realCell) {
+			if c.situation.needsAllCommands() {
+				allCommands.Lock()
+				defer allCommands.Unlock()
 			}
+			t.Run(c.name(), func(t *testing.T) { c.run(t, binary) })
+		})
+	}
+
+	// A cluster on an overloaded machine isn't healthy, so the failures wait for their turn, and so
+	// do the processes of the commands.
+	healthyCalls, healthyCommands, failures := realCells()
+	runAll(healthyCalls, 3)
+	runAll(healthyCommands, 1)
+
+	// More clusters would saturate two cores, which adds overload to every failure.
+	clusters := 3
+	if *full {
+		clusters = 2 // each one gets several times as many trials
+	}
+	runAll(failures, clusters)
+}
+
+// A realCell is a subtest of TestReal, which has its own cluster.
+type realCell struct {
+	situation    situation
+	auth         auth
+	salt         uint64 // gives each situation a different sample of the calls and commands
+	skipCalls    bool
+	skipCommands bool
+}
+
+// realCells returns the cells that the flags select. The slow failures come before the others.
+func realCells() (healthyCalls, healthyCommands, failures []realCell) {
+	var slow, others []realCell
+	for i, s := range situations {
+		for _, auth := range auths {
+			exists := !s.virtualOnly && s.existsWith(auth)
+			selected := *full || runsByDefault(s, auth)
+			if !exists || !selected {
+				continue
+			}
+
+			cell := realCell{situation: s, auth: auth, salt: uint64(i)}
 			switch {
-			case situation.virtualOnly, !situation.existsWith(auth), !*full && !runsByDefault(situation, auth):
-			case situation.healthy:
-				healthy = append(healthy, run("", true, false))
-				if auth == password && i == 0 || *full {
-					healthyCommands = append(healthyCommands, run("+commands", false, true))
+			case s.healthy:
+				healthyCalls = append(healthyCalls, cell.onlyCalls())
+				commandsByDefault := s.name == "healthy" && auth == password
+				if *full || commandsByDefault {
+					healthyCommands = append(healthyCommands, cell.onlyCommands())
 				}
-			case situation.needsAllCommands():
-				others = append(others, func() {
-					allCommands.Lock()
-					defer allCommands.Unlock()
-					run("", true, true)()
-				})
-			case situation.slow:
-				slow = append(slow, run("", true, true))
+			case s.slow:
+				slow = append(slow, cell)
 			default:
-				others = append(others, run("", true, true))
+				others = append(others, cell)
 			}
 		}
 	}
-	// A cluster on an overloaded machine isn't healthy, so the failures wait for their turn, and so
-	// do the processes of the commands.
-	runAll := func(runs []func(), limit int) { syncutil.ForEach(runs, limit, func(run func()) { run() }) }
-	runAll(healthy, 3)
-	runAll(healthyCommands, 1)
-	// More clusters would saturate two cores, which adds overload to every failure.
-	failures := 3
-	if *full { // each cluster gets several times as many trials
-		failures = 2
+	return healthyCalls, healthyCommands, append(slow, others...)
+}
+
+func (c realCell) onlyCalls() realCell {
+	c.skipCommands = true
+	return c
+}
+
+func (c realCell) onlyCommands() realCell {
+	c.skipCalls = true
+	return c
+}
+
+func (c realCell) name() string {
+	name := c.situation.name + "/" + string(c.auth)
+	if c.skipCalls {
+		name += "+commands"
 	}
-	runAll(append(slow, others...), failures)
+	return name
+}
+
+func (c realCell) run(t *testing.T, binary string) {
+	w := newWorld(t, newRealCluster(t, c.situation, c.auth), c.auth)
+	w.duration = defaultTTL + 500*time.Millisecond
+	w.spread = time.Second
+
+	var trials []*trial
+	if !c.skipCalls {
+		trials = callTrials(w, c.situation, c.salt)
+	}
+	var invocations []participant
+	if !c.skipCommands {
+		invocations = commandTrials(w, binary, c.situation, c.salt)
+	}
+
+	w.run(c.situation, trials, invocations...)
 }
 
 // runsByDefault reports whether TestReal runs a combination even without -full. A failure gets its
@@ -156,11 +210,21 @@ func runsByDefault(s situation, a auth) bool {
 // callTrials selects the calls for a situation, and a setup and a TTL for each.
 func callTrials(w *world, s situation, salt uint64) (trials []*trial) {
 	fitting := slices.DeleteFunc(slices.Clone(setups), func(s setup) bool { return s.auth != w.auth })
-	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(calls)) {
-		if (*rows != "" || n < len(calls)/2 || s.healthy || *full) && regexp.MustCompile(*rows).MatchString(calls[i].name) {
-			setup, ttl := fitting[n%len(fitting)], ttls[n/len(fitting)%len(ttls)]
-			trials = append(trials, &trial{world: w, call: calls[i], setup: setup, ttl: ttl})
+	all := *full || s.healthy || *rows != ""
+
+	for i, rank := range newRandom(salt).Perm(len(calls)) {
+		sampled := all || rank < len(calls)/2
+		if !sampled || !matches(*rows, calls[i].name) {
+			continue
 		}
+
+		// Consecutive ranks cycle through every pair of a setup and a TTL.
+		trials = append(trials, &trial{
+			world: w,
+			call:  calls[i],
+			setup: fitting[rank%len(fitting)],
+			ttl:   ttls[rank/len(fitting)%len(ttls)],
+		})
 	}
 	return trials
 }
@@ -168,18 +232,31 @@ func callTrials(w *world, s situation, salt uint64) (trials []*trial) {
 // commandTrials selects the commands for a situation. Without -full, a failure gets a sixth of
 // them, unless it needs all.
 func commandTrials(w *world, binary string, s situation, salt uint64) (trials []participant) {
-	all := *full || s.healthy || s.needsAllCommands()
-	for i, n := range rand.New(rand.NewPCG(*seed, salt)).Perm(len(commands)) {
+	const gap = 50 * time.Millisecond // between two starts; a healthy cluster gets twice as long
+	all := *full || s.healthy || s.needsAllCommands() || *only != ""
+
+	for i, rank := range newRandom(salt).Perm(len(commands)) {
 		if commands[i].subcommand() == "top" && runtime.GOOS != "linux" {
 			continue // see openTerminal
 		}
-		t := &commandTrial{world: w, binary: binary, command: commands[i], stagger: time.Duration(len(trials)+1) * 50 * time.Millisecond}
+
+		t := &commandTrial{
+			world:   w,
+			binary:  binary,
+			command: commands[i],
+			stagger: time.Duration(len(trials)+1) * gap,
+		}
 		if s.healthy {
 			t.pace = 2 * t.stagger
 		}
-		if *only == "" && (all || n < len(commands)/6) || *only != "" && regexp.MustCompile(*only).MatchString(t.String()) {
+
+		sampled := all || rank < len(commands)/6
+		if sampled && matches(*only, t.String()) {
 			trials = append(trials, t)
 		}
 	}
 	return trials
 }
+
+// newRandom returns a random source that depends only on -seed and the salt.
+func newRandom(salt uint64) *rand.Rand { return rand.New(rand.NewPCG(*seed, salt)) }

@@ -21,8 +21,14 @@ import (
 // startBalancer returns a load balancer that passes each connection to one member. It moves on to
 // the next member after a fixed time, so that a client's luck doesn't depend on other clients.
 func startBalancer(_ *testing.T, c *virtualCluster) *route {
-	r, began := newRoute(nil, nil), time.Now()
-	r.next = func() *route { return c.members[time.Since(began)/(700*ms)%members].routes[subjects] }
+	const turnTime = 700 * ms
+
+	r := newRoute(nil, nil) // the valves are those of the next route
+	began := time.Now()
+	r.next = func() *route {
+		turn := time.Since(began) / turnTime
+		return c.members[turn%members].routes[subjects]
+	}
 	return r
 }
 
@@ -38,12 +44,20 @@ func startProxy(t *testing.T, c *virtualCluster) *route {
 		cc.Connect()
 		backends[i] = cc
 	}
+
 	var running sync.WaitGroup
-	server := grpc.NewServer(grpc.WaitForHandlers(true), grpc.StatsHandler(turnCounter{}), grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: ms}),
-		grpc.UnknownServiceHandler(func(_ any, client grpc.ServerStream) error {
-			turn := client.Context().Value(turnCounter{}).(*atomic.Int64)
-			return relay(client, backends[turn.Add(1)%members], &running)
-		}))
+	relayToNext := func(_ any, client grpc.ServerStream) error {
+		counter := client.Context().Value(turnCounter{}).(*atomic.Int64)
+		turn := counter.Add(1)
+		return relay(client, backends[turn%members], &running)
+	}
+	server := grpc.NewServer(
+		grpc.WaitForHandlers(true),
+		grpc.StatsHandler(turnCounter{}),
+		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: ms}),
+		grpc.UnknownServiceHandler(relayToNext),
+	)
+
 	r := newRoute(&c.networks[subjects], new(valve))
 	listener := r.listen()
 	running.Go(func() { server.Serve(listener) })
@@ -74,20 +88,40 @@ func relay(client grpc.ServerStream, backend *grpc.ClientConn, running *sync.Wai
 	md, _ := metadata.FromIncomingContext(client.Context())
 	ctx, cancel := context.WithCancel(metadata.NewOutgoingContext(client.Context(), md))
 	defer cancel()
+
 	server, err := backend.NewStream(ctx, &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method)
 	if err != nil {
 		return err
 	}
-	running.Go(func() {
-		defer server.CloseSend()
-		for m := new(emptypb.Empty); client.RecvMsg(m) == nil && server.SendMsg(m) == nil; {
+
+	running.Go(func() { relayRequests(client, server) })
+	return relayResponses(client, server)
+}
+
+func relayRequests(client grpc.ServerStream, server grpc.ClientStream) {
+	defer server.CloseSend()
+
+	m := new(emptypb.Empty)
+	for {
+		if err := client.RecvMsg(m); err != nil {
+			return
 		}
-	})
-	for m := new(emptypb.Empty); ; client.SendMsg(m) { // a failure cancels ctx
-		if err := server.RecvMsg(m); err == io.EOF {
+		if err := server.SendMsg(m); err != nil {
+			return
+		}
+	}
+}
+
+func relayResponses(client grpc.ServerStream, server grpc.ClientStream) error {
+	m := new(emptypb.Empty)
+	for {
+		err := server.RecvMsg(m)
+		if err == io.EOF {
 			return nil
-		} else if err != nil {
+		}
+		if err != nil {
 			return err
 		}
+		client.SendMsg(m) // a failure cancels the context of both streams
 	}
 }

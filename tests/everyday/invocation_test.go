@@ -52,6 +52,7 @@ func (t *commandTrial) prepare(s situation) error {
 	if t.command.begin == nil || s.outage {
 		return nil
 	}
+
 	time.Sleep(t.pace)
 	t.paused = t.newInvocation(t.holder)
 	t.paused.short = true
@@ -71,6 +72,7 @@ func (t *commandTrial) survive(s situation) error {
 	if t.paused == nil {
 		return nil
 	}
+
 	time.Sleep(t.pace)
 	t.paused.blockerLost = s.holderLost
 	return t.command.finish(t.paused)
@@ -82,6 +84,7 @@ func (t *commandTrial) endure(situation) error {
 	if t.command.subcommand() == "check" {
 		status = statusUnknown
 	}
+
 	time.Sleep(t.stagger) // a burst of new processes would starve the calls, which must return promptly
 	in := t.newInvocation(t.rival)
 	if err := in.start(); err != nil {
@@ -140,17 +143,34 @@ func (in *invocation) start() (err error) {
 
 // spawn starts a command line as the service's user, on the network of the clients under test.
 func (in *invocation) spawn(line string) (*process, error) {
-	t, args := in.trial, strings.Fields(strings.NewReplacer("NAME", in.name, "TOKEN", fmt.Sprint(in.token)).Replace(line))
-	argv := []string{t.binary, args[0]}
-	if args[0] == "run" {
+	placeholders := strings.NewReplacer("NAME", in.name, "TOKEN", fmt.Sprint(in.token))
+	words := strings.Fields(placeholders.Replace(line))
+	subcommand, args := words[0], words[1:]
+
+	argv := []string{in.trial.binary, subcommand}
+	if subcommand == "run" {
 		argv = append(argv, "-value", ours)
 		if in.short {
 			argv = append(argv, "-ttl", shortTTL.String(), "-grace", shortGrace.String())
 		}
 		args = append(args, "--", "sh", "-c", job)
 	}
-	env := []string{"PATH=" + os.Getenv("PATH"), "TERM=xterm", "TZ=UTC", "ETCDCTL_ENDPOINTS=" + strings.Join(t.endpoints(subjects), ",")}
-	env = append(env, "GOMAXPROCS=1") // idle scheduler threads waste CPU time that the clusters need
+	argv = append(argv, args...)
+
+	onTerminal := subcommand == "top"
+	return startProcess(in.trial.t, argv, in.trial.environment(), onTerminal)
+}
+
+// environment returns all environment variables of a command.
+func (t *commandTrial) environment() []string {
+	env := []string{
+		"PATH=" + os.Getenv("PATH"),
+		"TERM=xterm",
+		"TZ=UTC",
+		"ETCDCTL_ENDPOINTS=" + strings.Join(t.endpoints(subjects), ","),
+		"GOMAXPROCS=1", // idle scheduler threads waste CPU time that the clusters need
+	}
+
 	switch t.auth {
 	case password:
 		env = append(env, "ETCDCTL_USER="+user, "ETCDCTL_PASSWORD="+etcdtest.PasswordOf(user))
@@ -158,7 +178,7 @@ func (in *invocation) spawn(line string) (*process, error) {
 		files := t.identity.files
 		env = append(env, "ETCDCTL_CACERT="+files.CA, "ETCDCTL_CERT="+files.Cert, "ETCDCTL_KEY="+files.Key)
 	}
-	return startProcess(t.t, append(argv, args[1:]...), env, args[0] == "top")
+	return env
 }
 
 // run runs the row's command line, and expects it to exit with status.
@@ -178,6 +198,7 @@ func (in *invocation) context() (context.Context, context.CancelFunc) {
 func (in *invocation) block() error {
 	ctx, cancel := in.context()
 	defer cancel()
+
 	in.blocked = lock(ctx, in.blocker, in.name)
 	return wrap("rival", in.blocked.Err)
 }
@@ -194,13 +215,16 @@ func (in *invocation) unblock() error {
 func (in *invocation) finishJob(name string, tick time.Time) error {
 	ctx, cancel := in.context()
 	defer cancel()
-	return wrap("rival", ran(in.trial.rival.Once(ctx, name, theirs, tick, func(context.Context, int64) error { return nil })))
+
+	err := ran(in.trial.rival.Once(ctx, name, theirs, tick, noWork))
+	return wrap("rival", err)
 }
 
 // holders returns the locks in etcd whose names begin with the invocation's.
 func (in *invocation) holders() ([]locker.Holder, error) {
 	ctx, cancel := in.context()
 	defer cancel()
+
 	holders, err := in.trial.rival.Holders(ctx, in.name)
 	return holders, wrap("rival", err)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,6 +25,7 @@ func init() {
 		if !ok {
 			return d.DialContext(ctx, network, address)
 		}
+
 		if d.Timeout > 0 {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithTimeout(ctx, d.Timeout)
@@ -37,6 +39,15 @@ func init() {
 func dialAddress(ctx context.Context, address string) (net.Conn, error) {
 	return dial.Connect(&net.Dialer{}, ctx, "tcp", address)
 }
+
+const (
+	bufferSize       = 4 << 10 // of a connection in each direction, and of a gRPC server, in bytes
+	sendBufferWrites = 200     // how many writes a client's kernel buffers
+
+	// How long Linux waits before it first repeats a dropped packet:
+	synTimeout        = time.Second
+	retransmitTimeout = 200 * ms
+)
 
 // routes holds a *route for each virtual address.
 var routes sync.Map
@@ -77,11 +88,14 @@ func newRoute(network, process *valve) *route {
 	}
 }
 
+// remove frees the route's address.
+func (r *route) remove() { routes.Delete(r.address.String()) }
+
 // listen returns the listener on which a starting member serves this route.
 func (r *route) listen() net.Listener {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.listener = bufconn.Listen(4 << 10)
+	r.listener = bufconn.Listen(bufferSize)
 	return r.listener
 }
 
@@ -89,14 +103,13 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 	if r.next != nil {
 		return r.next().dial(ctx)
 	}
-	for r.network.dropping.Load() && ctx.Err() == nil {
-		syncutil.Sleep(ctx, time.Second) // Linux repeats the SYN
+	if err := r.handshake(ctx); err != nil {
+		return nil, err
 	}
-	if syncutil.Sleep(ctx, r.distance); !r.network.pass(ctx.Done()) || ctx.Err() != nil {
-		return nil, ctx.Err()
-	}
+
 	r.mu.Lock()
-	listener, severed := r.listener, r.severed
+	listener := r.listener
+	severed := r.severed
 	r.mu.Unlock()
 	if severed {
 		return nil, errors.New("connection refused")
@@ -105,24 +118,48 @@ func (r *route) dial(ctx context.Context) (net.Conn, error) {
 	if err != nil {
 		return nil, fmt.Errorf("connection refused: %w", err)
 	}
-	c := &conn{Conn: raw, route: r, sent: make(chan []byte, 200), closed: make(chan struct{})}
+
+	c := &conn{
+		Conn:   raw,
+		route:  r,
+		sent:   make(chan []byte, sendBufferWrites),
+		closed: make(chan struct{}),
+	}
 	c.forwarding.Go(c.forward)
 	r.open.Add(1)
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.conns = append(r.conns, raw)
 	return c, nil
 }
 
-// sever closes the route's connections and refuses new ones, or stops doing so.
-func (r *route) sever(severed bool) {
+// handshake blocks for as long as a TCP handshake takes, or until the context is done.
+func (r *route) handshake(ctx context.Context) error {
+	for r.network.dropping.Load() && ctx.Err() == nil {
+		syncutil.Sleep(ctx, synTimeout)
+	}
+
+	syncutil.Sleep(ctx, r.distance)
+	r.network.pass(ctx.Done())
+	return ctx.Err()
+}
+
+// sever closes the route's connections, and refuses new ones until heal is called.
+func (r *route) sever() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.severed = severed; severed {
-		for _, c := range r.conns {
-			c.Close()
-		}
+
+	r.severed = true
+	for _, c := range r.conns {
+		c.Close()
 	}
+}
+
+func (r *route) heal() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.severed = false
 }
 
 // A conn is the client's end of a connection. Data flows only while both valves are open.
@@ -140,7 +177,7 @@ func (c *conn) RemoteAddr() net.Addr { return c.route.address }
 // pass blocks until a packet gets through, and reports false if the connection is closed first.
 // Linux retransmits a dropped packet after 0.2, 0.6, 1.4 and 3 s.
 func (c *conn) pass() bool {
-	for timeout := 200 * ms; c.route.network.dropping.Load(); timeout *= 2 {
+	for timeout := retransmitTimeout; c.route.network.dropping.Load(); timeout *= 2 {
 		select {
 		case <-time.After(timeout):
 		case <-c.closed:
@@ -164,7 +201,7 @@ func (c *conn) Write(p []byte) (int, error) {
 	}
 
 	select {
-	case c.sent <- append([]byte(nil), p...):
+	case c.sent <- slices.Clone(p):
 		return len(p), nil
 	case <-c.closed:
 		return 0, net.ErrClosed
@@ -173,6 +210,7 @@ func (c *conn) Write(p []byte) (int, error) {
 
 func (c *conn) SetWriteDeadline(time.Time) error { return nil } // writes are buffered
 
+// forward delivers the buffered writes until the connection is closed.
 func (c *conn) forward() {
 	for {
 		select {
@@ -191,6 +229,7 @@ func (c *conn) Close() error {
 		c.route.open.Add(-1)
 		close(c.closed)
 	})
+
 	defer c.forwarding.Wait()
 	return c.Conn.Close()
 }
@@ -203,8 +242,11 @@ type valve struct {
 
 func (v *valve) shut() { v.reopened.CompareAndSwap(nil, new(make(chan struct{}))) }
 
+func (v *valve) isShut() bool { return v.reopened.Load() != nil }
+
 func (v *valve) open() {
-	if reopened := v.reopened.Swap(nil); reopened != nil {
+	reopened := v.reopened.Swap(nil)
+	if reopened != nil {
 		close(*reopened)
 	}
 }
@@ -215,6 +257,7 @@ func (v *valve) pass(canceled <-chan struct{}) bool {
 	if reopened == nil {
 		return true
 	}
+
 	select {
 	case <-*reopened:
 		return true

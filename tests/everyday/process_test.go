@@ -1,7 +1,6 @@
 package everyday
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -30,9 +29,11 @@ func buildLocker(t *testing.T) string {
 	if *prebuilt != "" {
 		return *prebuilt
 	}
-	path := filepath.Join(t.TempDir(), "locker")
+
 	// Omitting the debug information speeds up the linker.
-	out, err := exec.Command("go", "build", "-C", "../..", "-ldflags=-w", "-o", path, "./cmd/locker").CombinedOutput()
+	path := filepath.Join(t.TempDir(), "locker")
+	build := exec.Command("go", "build", "-C", "../..", "-ldflags=-w", "-o", path, "./cmd/locker")
+	out, err := build.CombinedOutput()
 	require.NoError(t, err, "go build ./cmd/locker:\n%s", out)
 	return path
 }
@@ -47,11 +48,18 @@ type process struct {
 
 // startProcess runs argv in a new session, so that it never uses the developer's terminal. If
 // onTerminal is set, it gets a pseudoterminal instead of pipes.
-func startProcess(t *testing.T, argv, env []string, onTerminal bool) (_ *process, err error) {
-	p := &process{cmd: exec.CommandContext(t.Context(), argv[0], argv[1:]...), exited: make(chan struct{})}
-	p.stdout.changed, p.stderr.changed = make(chan struct{}, 1), make(chan struct{}, 1)
-	p.cmd.Env, p.cmd.WaitDelay = env, progress
-	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: onTerminal}
+func startProcess(t *testing.T, argv, env []string, onTerminal bool) (*process, error) {
+	cmd := exec.CommandContext(t.Context(), argv[0], argv[1:]...)
+	cmd.Env = env
+	cmd.WaitDelay = progress
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: onTerminal}
+	p := &process{
+		cmd:    cmd,
+		stdout: output{changed: make(chan struct{}, 1)},
+		stderr: output{changed: make(chan struct{}, 1)},
+		exited: make(chan struct{}),
+	}
+
 	drain := func() {}
 	if onTerminal {
 		master, slave, err := openTerminal()
@@ -59,15 +67,24 @@ func startProcess(t *testing.T, argv, env []string, onTerminal bool) (_ *process
 			return nil, err
 		}
 		defer slave.Close()
-		p.stdin, p.cmd.Stdin, p.cmd.Stdout, p.cmd.Stderr = master, slave, slave, slave
+
+		p.stdin = master
+		cmd.Stdin = slave
+		cmd.Stdout = slave
+		cmd.Stderr = slave
 		drain = func() { io.Copy(&p.stdout, master) } // fails with EIO once the process has exited
 	} else {
-		p.cmd.Stdout, p.cmd.Stderr = &p.stdout, &p.stderr
-		if p.stdin, err = p.cmd.StdinPipe(); err != nil {
+		stdin, err := cmd.StdinPipe()
+		if err != nil {
 			return nil, err
 		}
+
+		p.stdin = stdin
+		cmd.Stdout = &p.stdout
+		cmd.Stderr = &p.stderr
 	}
-	if err := p.cmd.Start(); err != nil {
+
+	if err := cmd.Start(); err != nil {
 		p.stdin.Close()
 		return nil, err
 	}
@@ -75,7 +92,7 @@ func startProcess(t *testing.T, argv, env []string, onTerminal bool) (_ *process
 		defer close(p.exited)
 		defer p.stdin.Close()
 		drain()
-		p.cmd.Wait()
+		cmd.Wait()
 	}()
 	t.Cleanup(func() { <-p.exited }) // the test's context is canceled first, which kills the process
 	return p, nil
@@ -83,25 +100,26 @@ func startProcess(t *testing.T, argv, env []string, onTerminal bool) (_ *process
 
 // errorf returns an error that includes the command line and the end of the output.
 func (p *process) errorf(format string, args ...any) error {
-	tail := func(o *output) string {
-		text := o.String()
-		return text[max(0, len(text)-400):]
-	}
-	return fmt.Errorf("%s (arguments %q, stdout %q, stderr %q)",
-		fmt.Sprintf(format, args...), strings.Join(p.cmd.Args[1:], " "), tail(&p.stdout), tail(&p.stderr))
+	problem := fmt.Sprintf(format, args...)
+	line := strings.Join(p.cmd.Args[1:], " ")
+	return fmt.Errorf("%s (arguments %q, stdout %q, stderr %q)", problem, line, p.stdout.tail(), p.stderr.tail())
 }
 
-// exit expects the process to exit in time with one of the statuses. As in a shell, death by
-// signal N is status 128+N.
+// signalStatus returns the status that a shell reports for death by a signal.
+func signalStatus(signal syscall.Signal) int { return 128 + int(signal) }
+
+// exit expects the process to exit in time with one of the statuses. Death by a signal counts as
+// its [signalStatus].
 func (p *process) exit(within time.Duration, statuses ...int) error {
 	select {
 	case <-p.exited:
 	case <-time.After(within):
 		return p.errorf("did not exit within %v", within)
 	}
+
 	status := p.cmd.ProcessState.ExitCode()
 	if s := p.cmd.ProcessState.Sys().(syscall.WaitStatus); s.Signaled() {
-		status = 128 + int(s.Signal())
+		status = signalStatus(s.Signal())
 	}
 	if !slices.Contains(statuses, status) {
 		return p.errorf("exited with status %d, want %v", status, statuses)
@@ -113,6 +131,7 @@ func (p *process) exit(within time.Duration, statuses ...int) error {
 func (p *process) await(what string, ok func(stdout string) bool) error {
 	ctx, cancel := context.WithTimeout(context.Background(), progress)
 	defer cancel()
+
 	for {
 		exited := syncutil.Closed(p.exited) // read first, so that no final output is missed
 		switch {
@@ -123,6 +142,7 @@ func (p *process) await(what string, ok func(stdout string) bool) error {
 		case ctx.Err() != nil:
 			return p.errorf("did not print %s within %v", what, progress)
 		}
+
 		select {
 		case <-p.stdout.changed:
 		case <-p.exited:
@@ -134,7 +154,8 @@ func (p *process) await(what string, ok func(stdout string) bool) error {
 // prints blocks until the standard output contains all the words.
 func (p *process) prints(words ...string) error {
 	return p.await(fmt.Sprintf("%q", words), func(stdout string) bool {
-		return !slices.ContainsFunc(words, func(word string) bool { return !strings.Contains(stdout, word) })
+		isMissing := func(word string) bool { return !strings.Contains(stdout, word) }
+		return !slices.ContainsFunc(words, isMissing)
 	})
 }
 
@@ -159,21 +180,47 @@ func (o *output) String() string {
 	return o.text.String()
 }
 
-// openTerminal opens a Linux pseudoterminal. The ioctl numbers are spelled out because package unix
-// defines them only on Linux, and build constraints don't apply when .ci/everyday names the files.
+// tail returns the end of the output, for an error message.
+func (o *output) tail() string {
+	const maxBytes = 400
+	text := o.String()
+	return text[max(0, len(text)-maxBytes):]
+}
+
+// openTerminal opens a Linux pseudoterminal.
 func openTerminal() (master, slave *os.File, err error) {
-	const tiocsptlck, tiocgptn = 0x40045431, 0x80045430
-	if master, err = os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0); err != nil {
+	master, err = os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	if err != nil {
 		return nil, nil, err
 	}
-	fd := int(master.Fd())
-	number, err := unix.IoctlGetInt(fd, tiocgptn)
-	err = cmp.Or(err, unix.IoctlSetPointerInt(fd, tiocsptlck, 0), unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: 120}))
-	if err == nil {
-		slave, err = os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	}
+
+	slave, err = openSlave(master)
 	if err != nil {
 		return nil, nil, errors.Join(err, master.Close())
 	}
 	return master, slave, nil
+}
+
+// openSlave unlocks a pseudoterminal, sets its size, and opens the end that a process uses.
+func openSlave(master *os.File) (*os.File, error) {
+	// The ioctl numbers are spelled out because package unix defines them only on Linux, and build
+	// constraints don't apply when .ci/everyday names the files.
+	const (
+		tiocsptlck = 0x40045431
+		tiocgptn   = 0x80045430
+	)
+
+	fd := int(master.Fd())
+	number, err := unix.IoctlGetInt(fd, tiocgptn)
+	if err != nil {
+		return nil, err
+	}
+	if err := unix.IoctlSetPointerInt(fd, tiocsptlck, 0); err != nil {
+		return nil, err
+	}
+	if err := unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: 120}); err != nil {
+		return nil, err
+	}
+
+	return os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
 }

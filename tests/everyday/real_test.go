@@ -47,21 +47,30 @@ func newRealCluster(t *testing.T, s situation, auth auth) *realCluster {
 		flags = append(flags, ca.ServerFlags(t)...)
 	}
 
-	c := &realCluster{t: t, ca: ca, networks: map[group]etcdtest.Network{}, etcd: etcdtest.New(t, etcdtest.Options{
+	options := etcdtest.Options{
 		// With the default of 1 s, one split vote is an outage that a 5 s TTL need not survive.
-		Election: 500 * time.Millisecond, Heartbeat: 50 * time.Millisecond,
+		Election:  500 * time.Millisecond,
+		Heartbeat: 50 * time.Millisecond,
+
 		Partitions: strings.Contains(s.name, "partitioned"),
-		Delay:      s.commitTime / 2,
+		Delay:      s.commitTime / 2, // each way
 		Flags:      flags,
 
 		// On a TLS port that also serves HTTP, etcd logs a warning when any client closes a stream.
 		SplitHTTP: auth == certificate,
-	})}
+	}
+	c := &realCluster{
+		t:        t,
+		etcd:     etcdtest.New(t, options),
+		ca:       ca,
+		networks: map[group]etcdtest.Network{},
+	}
+
 	if s.clientNetwork {
 		for _, g := range []group{subjects, holders} {
 			c.networks[g] = etcdtest.NewNetwork(t, c.etcd.Endpoints())
 		}
-		c.networks[subjects].Delay(s.latency[0] / 2)
+		c.networks[subjects].Delay(s.latency[0] / 2) // each way
 	}
 	return c
 }
@@ -86,7 +95,11 @@ func (c *realCluster) issueCertificate() identity {
 func (c *realCluster) leader() int {
 	for {
 		for m, endpoint := range c.etcd.MetricsEndpoints() {
-			if leads, err := etcdtest.Metric(c.t.Context(), "etcd_server_is_leader", endpoint); !assert.NoError(c.t, err) || leads == 1 {
+			leads, err := etcdtest.Metric(c.t.Context(), "etcd_server_is_leader", endpoint)
+			if !assert.NoError(c.t, err) {
+				return m // the test has failed, so any member will do
+			}
+			if leads == 1 {
 				return m
 			}
 		}
@@ -119,21 +132,37 @@ var (
 
 func (c *realCluster) complaints() (all []string) {
 	for m, endpoint := range c.etcd.MetricsEndpoints() {
-		metrics, err := etcdtest.Metrics(c.t.Context(), endpoint)
-		assert.NoError(c.t, err)
-		for series, n := range metrics {
-			if n -= c.failed[m][series]; n > 0 && alertedRPCs.MatchString(series) {
-				all = append(all, fmt.Sprint(series, " ", n))
-			}
-		}
-		log, err := c.etcd.Log(m)
-		assert.NoError(c.t, err)
-		for line := range strings.Lines(log[c.logged[m]:]) {
-			if !slowMachine.MatchString(line) {
-				all = append(all, line)
-			}
-		}
-		c.failed[m], c.logged[m] = metrics, len(log)
+		all = append(all, c.takeFailedRPCs(m, endpoint)...)
+		all = append(all, c.takeWarnings(m)...)
 	}
+	return all
+}
+
+// takeFailedRPCs returns a member's series of failed RPCs that have grown since the last call.
+func (c *realCluster) takeFailedRPCs(m int, metricsEndpoint string) (all []string) {
+	metrics, err := etcdtest.Metrics(c.t.Context(), metricsEndpoint)
+	assert.NoError(c.t, err)
+
+	for series, total := range metrics {
+		increase := total - c.failed[m][series]
+		if increase > 0 && alertedRPCs.MatchString(series) {
+			all = append(all, fmt.Sprint(series, " ", increase))
+		}
+	}
+	c.failed[m] = metrics
+	return all
+}
+
+// takeWarnings returns the warnings that a member has logged since the last call.
+func (c *realCluster) takeWarnings(m int) (all []string) {
+	log, err := c.etcd.Log(m)
+	assert.NoError(c.t, err)
+
+	for line := range strings.Lines(log[c.logged[m]:]) {
+		if !slowMachine.MatchString(line) {
+			all = append(all, line)
+		}
+	}
+	c.logged[m] = len(log)
 	return all
 }

@@ -29,9 +29,12 @@ func TestReplay(t *testing.T) {
 		fmt.Println(first)
 		return
 	}
-	require.Equal(t, first, hashTraffic(t), "the traffic differs in a second run")
 
-	other := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestReplay$", "-print-traffic", fmt.Sprint("-seed=", *seed))
+	second := hashTraffic(t)
+	require.Equal(t, first, second, "the traffic differs in a second run")
+
+	args := []string{"-test.run=^TestReplay$", "-print-traffic", fmt.Sprint("-seed=", *seed)}
+	other := exec.CommandContext(t.Context(), os.Args[0], args...)
 	output, err := other.CombinedOutput()
 	require.NoError(t, err, "%s", output)
 	require.Contains(t, string(output), first, "the traffic differs in another process")
@@ -40,7 +43,7 @@ func TestReplay(t *testing.T) {
 // hashTraffic replays a small cell, and returns a hash of what the clients under test sent, and
 // when.
 func hashTraffic(t *testing.T) string {
-	s := situation{front: startProxy, begin: func(w *world) func() { return freeze(w, w.follower()) }}
+	s := situation{front: startProxy, begin: onFollower(freeze)}
 	traffic := sha256.New() // needs no mutex, because a replay runs one goroutine at a time
 
 	simnet.Replay(t.Name(), *seed, func() {
@@ -49,11 +52,11 @@ func hashTraffic(t *testing.T) string {
 			cluster.front.tap = func(p []byte) { fmt.Fprintf(traffic, "%d %x\n", time.Now().UnixNano(), p) }
 
 			w := newWorld(t, cluster, password)
-			w.duration = ttls[0]
+			w.duration = defaultTTL
 
 			var trials []*trial
 			for _, setup := range virtualSetups(situation{passwordOnly: true}) {
-				trials = append(trials, &trial{world: w, call: calls[0], setup: setup, ttl: ttls[0]})
+				trials = append(trials, &trial{world: w, call: calls[0], setup: setup, ttl: defaultTTL})
 			}
 			w.run(s, trials)
 		})

@@ -73,35 +73,50 @@ func virtualSetups(s situation) (fitting []setup) {
 // constructor returns a function that creates clients with this setup. A plain setup's clients
 // share one etcd client, which is created right away: clientv3.New is not under test.
 func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker.Client, error), error) {
-	ctx, seconds := context.Background(), int64(ttl.Seconds())
+	ctx := context.Background()
+	seconds := int64(ttl.Seconds())
 	config := clientv3.Config{Endpoints: w.endpoints(g)}
 	if s.auth == password {
-		config.Username, config.Password = user, etcdtest.PasswordOf(user)
+		config.Username = user
+		config.Password = etcdtest.PasswordOf(user)
 	}
 
 	switch {
-	case !s.plain && s.auth == anonymous:
+	case s.plain:
+		cli, err := s.connectPlain(w, config)
+		if err != nil {
+			return nil, err
+		}
+		return func() (locker.Client, error) { return locker.NewFromClient(ctx, cli, seconds) }, nil
+
+	case s.auth == anonymous:
 		return func() (locker.Client, error) {
 			return locker.New(config.Endpoints, int64(timeout.Seconds()), seconds, ctx)
 		}, nil
-	case !s.plain:
+
+	default:
 		files := w.identity.files
 		if err := locker.UseCertificates(&config, files.CA, files.Cert, files.Key); err != nil {
 			return nil, err
 		}
 		return func() (locker.Client, error) { return locker.NewFromConfig(ctx, config, seconds) }, nil
 	}
+}
 
+// connectPlain creates the service's own etcd client, which is closed when the test is over.
+func (s setup) connectPlain(w *world, config clientv3.Config) (*clientv3.Client, error) {
 	config.TLS = w.identity.tls
-	config.Logger = clientv3.NewCtxClient(ctx).GetLogger() // discards everything
+	config.Logger = clientv3.NewCtxClient(context.Background()).GetLogger() // discards everything
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dialAddress)}
 	if s.block {
-		config.DialOptions = append(config.DialOptions, grpc.WithBlock()) //lint:ignore SA1019 many services still use it
+		//lint:ignore SA1019 many services still use it
+		config.DialOptions = append(config.DialOptions, grpc.WithBlock())
 	}
+
 	cli, err := clientv3.New(config)
 	if err != nil {
 		return nil, err
 	}
 	w.t.Cleanup(func() { cli.Close() })
-	return func() (locker.Client, error) { return locker.NewFromClient(ctx, cli, seconds) }, nil
+	return cli, nil
 }

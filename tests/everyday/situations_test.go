@@ -14,28 +14,31 @@ import (
 
 const ms = time.Millisecond
 
+// latencies holds a round-trip time for each member.
+type latencies [members]time.Duration
+
 // A situation is a healthy cluster or an everyday failure.
 type situation struct {
 	name string
 
-	healthy       bool                   // etcd must have nothing to complain about
-	outage        bool                   // the clients under test cannot reach a quorum
-	othersProceed bool                   // other clients can, so they take over the locks
-	holderLost    bool                   // the rival of the paused calls never releases its locks
-	slow          bool                   // real etcd takes long, but is mostly idle
-	transient     bool                   // the failure is already over when begin returns
-	passwordOnly  bool                   // the situation doesn't exist without auth tokens
-	changesRoles  bool                   // etcd rejects the writes in flight of every authenticated client
-	clientNetwork bool                   // the clients' network fails, which takes proxies on real etcd
-	virtualOnly   bool                   // real etcd can't be put in this situation
-	latency       [members]time.Duration // added to each round trip of the clients under test, by member
-	commitTime    time.Duration          // the round trip between members, which each request waits for
+	healthy       bool          // etcd must have nothing to complain about
+	outage        bool          // the clients under test cannot reach a quorum
+	othersProceed bool          // other clients can, so they take over the locks
+	holderLost    bool          // the rival of the paused calls never releases its locks
+	slow          bool          // real etcd takes long, but is mostly idle
+	transient     bool          // the failure is already over when begin returns
+	passwordOnly  bool          // the situation doesn't exist without auth tokens
+	changesRoles  bool          // etcd rejects the writes in flight of every authenticated client
+	clientNetwork bool          // the clients' network fails, which takes proxies on real etcd
+	virtualOnly   bool          // real etcd can't be put in this situation
+	latency       latencies     // added to each round trip of the clients under test, by member
+	commitTime    time.Duration // the round trip between members, which each request waits for
 
 	// front, if it isn't nil, starts the only endpoint of the clients under test.
 	front func(*testing.T, *virtualCluster) *route
 
 	// begin causes the failure, and returns a function that repairs it, or nil.
-	begin func(w *world) (end func())
+	begin func(w *world) (repair func())
 }
 
 // existsWith reports whether the situation can arise for a service that authenticates this way.
@@ -55,9 +58,21 @@ func (s situation) needsAllCommands() bool {
 }
 
 var situations = []situation{
-	{name: "healthy", healthy: true, begin: func(*world) func() { return nil }},
-	{name: "distant and shared with other applications", healthy: true, clientNetwork: true, latency: [members]time.Duration{40 * ms, 40 * ms, 40 * ms}, begin: share},
-	{name: "members at different distances", healthy: true, virtualOnly: true, latency: [members]time.Duration{0, 40 * ms, 160 * ms}, begin: func(*world) func() { return nil }},
+	{name: "healthy", healthy: true, begin: noFailure},
+	{
+		name:          "distant and shared with other applications",
+		healthy:       true,
+		clientNetwork: true,
+		latency:       latencies{40 * ms, 40 * ms, 40 * ms},
+		begin:         share,
+	},
+	{
+		name:        "members at different distances",
+		healthy:     true,
+		virtualOnly: true,
+		latency:     latencies{0, 40 * ms, 160 * ms},
+		begin:       noFailure,
+	},
 
 	{name: "rolling restart", slow: true, transient: true, begin: func(w *world) func() {
 		for m := range members {
@@ -66,34 +81,31 @@ var situations = []situation{
 		}
 		return nil
 	}},
-	{name: "follower down", begin: func(w *world) func() { w.kill(w.follower()); return nil }},
-	{name: "leader down", begin: func(w *world) func() { w.kill(w.leader()); return nil }},
-	{name: "follower frozen", begin: func(w *world) func() { return freeze(w, w.follower()) }},
-	{name: "leader frozen", begin: func(w *world) func() { return freeze(w, w.leader()) }},
-	{name: "follower slow", virtualOnly: true, begin: func(w *world) func() {
-		w.cluster.(*virtualCluster).slowDown(w.follower(), 300*ms)
-		return nil
-	}},
-	{name: "follower partitioned", begin: func(w *world) func() { return isolate(w, w.follower()) }},
-	{name: "leader partitioned", begin: func(w *world) func() { return isolate(w, w.leader()) }},
-	{name: "follower frozen behind a load balancer", virtualOnly: true, front: startBalancer, begin: func(w *world) func() { return freeze(w, w.follower()) }},
-	{name: "follower frozen behind a proxy", virtualOnly: true, front: startProxy, begin: func(w *world) func() { return freeze(w, w.follower()) }},
+	{name: "follower down", begin: onFollower(kill)},
+	{name: "leader down", begin: onLeader(kill)},
+	{name: "follower frozen", begin: onFollower(freeze)},
+	{name: "leader frozen", begin: onLeader(freeze)},
+	{name: "follower slow", virtualOnly: true, begin: onFollower(slowDown)},
+	{name: "follower partitioned", begin: onFollower(isolate)},
+	{name: "leader partitioned", begin: onLeader(isolate)},
+	{name: "follower frozen behind a load balancer", virtualOnly: true, front: startBalancer, begin: onFollower(freeze)},
+	{name: "follower frozen behind a proxy", virtualOnly: true, front: startProxy, begin: onFollower(freeze)},
 	{name: "followers cannot forward keepalives", virtualOnly: true, begin: func(w *world) func() {
 		w.cluster.(*virtualCluster).unforwarded.Store(true)
 		return nil
 	}},
 
-	{name: "hung follower restarts and rejects auth tokens", virtualOnly: true, passwordOnly: true, transient: true, begin: func(w *world) func() {
-		w.cluster.(*virtualCluster).certified.Store(true)
-		follower := w.follower()
-		w.freeze(follower)
-		time.Sleep(3 * time.Second)
-		w.thaw(follower)
-		w.kill(follower)
-		w.start(follower)
+	{
+		name:         "hung follower restarts and rejects auth tokens",
+		virtualOnly:  true,
+		passwordOnly: true,
+		transient:    true,
+		begin:        restartHungFollower,
+	},
+	{name: "auth tokens expire", passwordOnly: true, begin: func(w *world) func() {
+		expireTokens(w)
 		return nil
 	}},
-	{name: "auth tokens expire", passwordOnly: true, begin: func(w *world) func() { expireTokens(w); return nil }},
 	{name: "auth tokens expire and follower frozen", passwordOnly: true, begin: func(w *world) func() {
 		follower := w.follower()
 		expireTokens(w)
@@ -116,9 +128,9 @@ var situations = []situation{
 		w.sever(holders)
 		return func() { w.heal(holders) }
 	}},
-	{name: "holder pauses", clientNetwork: true, holderLost: true, begin: func(w *world) func() { return stall(w, holders) }},
+	{name: "holder pauses", clientNetwork: true, holderLost: true, begin: stall(holders)},
 
-	{name: "client partitioned", clientNetwork: true, outage: true, othersProceed: true, begin: func(w *world) func() { return stall(w, subjects) }},
+	{name: "client partitioned", clientNetwork: true, outage: true, othersProceed: true, begin: stall(subjects)},
 	{name: "quorum lost", outage: true, begin: func(w *world) func() {
 		w.kill(0, 1)
 		return func() { w.start(0, 1) }
@@ -127,6 +139,32 @@ var situations = []situation{
 		w.kill(0, 1, 2)
 		return func() { w.start(0, 1, 2) }
 	}},
+}
+
+func noFailure(*world) func() { return nil }
+
+// A memberFailure strikes one member. Its repair is never nil, but may leave the member as it is.
+type memberFailure func(w *world, member int) (repair func())
+
+func onFollower(fail memberFailure) func(*world) func() {
+	return func(w *world) func() { return fail(w, w.follower()) }
+}
+
+func onLeader(fail memberFailure) func(*world) func() {
+	return func(w *world) func() { return fail(w, w.leader()) }
+}
+
+func kill(w *world, member int) func() {
+	w.kill(member)
+	return func() {}
+}
+
+// slowLag is how late a slow member applies commits.
+const slowLag = 300 * ms
+
+func slowDown(w *world, member int) func() {
+	w.cluster.(*virtualCluster).slowDown(member, slowLag)
+	return func() {}
 }
 
 func freeze(w *world, member int) func() {
@@ -139,9 +177,25 @@ func isolate(w *world, member int) func() {
 	return func() { w.rejoin(member) }
 }
 
-func stall(w *world, g group) func() {
-	w.stall(g)
-	return func() { w.heal(g) }
+func stall(g group) func(*world) func() {
+	return func(w *world) func() {
+		w.stall(g)
+		return func() { w.heal(g) }
+	}
+}
+
+// restartHungFollower freezes a follower and then restarts it, so that it forgets the auth tokens.
+func restartHungFollower(w *world) func() {
+	w.cluster.(*virtualCluster).certified.Store(true)
+
+	follower := w.follower()
+	w.freeze(follower)
+	time.Sleep(3 * time.Second)
+
+	w.thaw(follower)
+	w.kill(follower)
+	w.start(follower)
+	return nil
 }
 
 // expireTokens invalidates the service's auth tokens by setting its password to the same value.
@@ -177,16 +231,26 @@ func changeRole(w *world) func() {
 
 // share has another application keep writing its own keys, and compacting the history.
 func share(w *world) func() {
-	value, written := strings.Repeat("x", 1000), 0
+	const (
+		valueSize         = 1000
+		distinctKeys      = 1000
+		putsPerTxn        = 20
+		putsPerCompaction = 200
+	)
+
+	value := strings.Repeat("x", valueSize)
+	written := 0
 	return w.background(func() {
 		ctx := w.t.Context()
 		var puts []clientv3.Op
-		for range 20 {
+		for range putsPerTxn {
 			written++
-			puts = append(puts, clientv3.OpPut(fmt.Sprint("other/", written%1000), value))
+			key := fmt.Sprint("other/", written%distinctKeys)
+			puts = append(puts, clientv3.OpPut(key, value))
 		}
+
 		resp, err := w.admin.Txn(ctx).Then(puts...).Commit()
-		if err == nil && written%200 == 0 {
+		if err == nil && written%putsPerCompaction == 0 {
 			_, err = w.admin.Compact(ctx, resp.Header.Revision)
 		}
 		assert.NoError(w.t, err)

@@ -21,13 +21,17 @@ func TestStreams_ReplacedOnesAreClosed(t *testing.T) {
 			clients[i] = w.connectRival(subjects, 15*time.Second)
 			require.NoError(t, clients[i].Lock(w.newName(), ours, nil).Err)
 		}
-		for _, lag := range []time.Duration{0, 300 * ms, 0} {
+
+		for _, lag := range []time.Duration{0, slowLag, 0} {
 			cluster.slowDown(w.follower(), lag)
-			for end := time.Now().Add(90 * time.Second); time.Now().Before(end); time.Sleep(3 * time.Second) {
+			end := time.Now().Add(90 * time.Second)
+			for time.Now().Before(end) {
 				for _, c := range clients {
 					require.NoError(t, c.Lock(w.newName(), ours, nil).Unlock())
 				}
+				time.Sleep(3 * time.Second)
 			}
+
 			require.EqualValues(t, 2*len(clients), cluster.streams.Load(), "with a lag of %v", lag)
 		}
 	})

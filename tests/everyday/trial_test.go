@@ -37,6 +37,9 @@ const (
 	expiry = 2 * time.Second
 )
 
+// outageDeadline is the timeout of the context that a new call gets during an outage.
+const outageDeadline = 100 * time.Millisecond
+
 // A trial is one cell of the matrix: one call, made by its own client with one setup and TTL.
 type trial struct {
 	*world
@@ -44,7 +47,9 @@ type trial struct {
 	setup setup
 	ttl   time.Duration
 
-	restarts bool // the trial also creates a client during the failure, which is too slow to do in all of them
+	// restarts makes the trial also create a client during the failure, which is too slow to do in
+	// all of them.
+	restarts bool
 
 	newClient func() (locker.Client, error)
 	client    locker.Client
@@ -59,9 +64,11 @@ func (t *trial) String() string {
 
 // connect creates the client under test.
 func (t *trial) connect() (err error) {
-	if t.newClient, err = t.setup.constructor(t.world, subjects, t.ttl); err != nil {
+	t.newClient, err = t.setup.constructor(t.world, subjects, t.ttl)
+	if err != nil {
 		return err
 	}
+
 	t.client, err = t.newClient()
 	t.t.Cleanup(func() { t.client.Close() })
 	return err
@@ -72,31 +79,47 @@ func (t *trial) prepare(s situation) (err error) {
 	if err := t.connect(); err != nil {
 		return err
 	}
+
 	if s.outage {
 		t.heldName = t.newName()
-		if t.held = t.client.Lock(t.heldName, ours, nil); t.held.Err != nil {
+		t.held = t.client.Lock(t.heldName, ours, nil)
+		if t.held.Err != nil {
 			return t.held.Err
 		}
 	}
+
 	t.paused, err = t.begin(t.client, t.holder)
 	return err
 }
 
 // succeed expects the call to succeed, on the existing client and possibly on a new one.
+//
+// Guarantee: every call works while etcd has quorum.
 func (t *trial) succeed() error {
 	if !t.restarts {
 		return t.complete(t.client)
 	}
+
 	existing := make(chan error)
 	go func() { existing <- wrap("existing client", t.complete(t.client)) }()
-	c, err := t.newClient()
-	if err == nil {
-		err = errors.Join(t.complete(c), closeIntact(c))
-	}
+	err := t.completeOnNewClient()
 	return errors.Join(<-existing, wrap("new client", err))
 }
 
+func (t *trial) completeOnNewClient() error {
+	c, err := t.newClient()
+	if err != nil {
+		return err
+	}
+
+	err = t.complete(c)
+	return errors.Join(err, closeIntact(c))
+}
+
 // survive expects the paused call to succeed.
+//
+// Guarantee: a waiter gets the lock when its holder releases it or, if the holder dies, when the
+// TTL expires.
 func (t *trial) survive(s situation) (err error) {
 	if s.holderLost {
 		err = t.paused.resume(holderTTL + expiry)
@@ -107,16 +130,25 @@ func (t *trial) survive(s situation) (err error) {
 }
 
 // closeIntact closes a client, which must not have lost any lock.
+//
+// Guarantee: locks survive an etcd leader failover, or one crashed, hung or unreachable member.
 func closeIntact(c locker.Client) error {
-	if s := c.Stats(); s.LostLease+s.LostKey > 0 {
-		return errors.Join(fmt.Errorf("the client lost %d locks", s.LostLease+s.LostKey), closeInTime(c))
+	stats := c.Stats()
+	closeErr := closeInTime(c)
+
+	if lost := stats.LostLease + stats.LostKey; lost > 0 {
+		return errors.Join(fmt.Errorf("the client lost %d locks", lost), closeErr)
 	}
-	return closeInTime(c)
+	return closeErr
 }
 
+// closeInTime closes a client.
+//
+// Guarantee: a method that takes no context returns within the client's timeout plus [prompt].
 func closeInTime(c locker.Client) error {
 	closed := make(chan error, 1)
 	go func() { closed <- c.Close() }()
+
 	select {
 	case err := <-closed:
 		return err
@@ -127,43 +159,66 @@ func closeInTime(c locker.Client) error {
 
 // endure runs the checks that apply during an outage.
 func (t *trial) endure(s situation) error {
-	if !s.othersProceed || t.ttl > t.duration {
-		return t.giveUp()
+	leaseOutlastsOutage := t.ttl > t.duration
+	if !s.othersProceed || leaseOutlastsOutage {
+		return t.giveUp() // no other client can take over the lock
 	}
+
 	yielded := make(chan error)
 	go func() { yielded <- t.yield() }()
-	return errors.Join(t.giveUp(), <-yielded)
+	err := t.giveUp()
+	return errors.Join(err, <-yielded)
 }
 
 // giveUp expects both the paused call and a new one to return promptly during an outage.
 func (t *trial) giveUp() error {
-	limit := func(u *use) time.Duration {
-		if t.call.noContext || u.acquired.Load() {
-			return timeout + prompt
-		}
-		return prompt
-	}
 	paused := make(chan error)
-	go func() { paused <- wrap("paused call", t.paused.abort(limit(t.paused))) }()
-
-	u := t.newUse(t.client)
-	ctx, cancel := context.WithTimeout(u.ctx, 100*time.Millisecond)
-	defer cancel()
-	u.ctx = ctx
-	u.start(t.call)
-	<-ctx.Done()
-	err := u.abort(limit(u))
-	if err == nil && u.err == nil {
-		err = errors.New("the call succeeded without etcd")
-	}
-	if err == nil && !u.acquired.Load() && errors.Is(u.err, locker.ErrLost) {
-		err = fmt.Errorf("the call mistook the outage for a lost lock: %w", u.err)
-	}
+	go func() { paused <- wrap("paused call", t.abortPromptly(t.paused)) }()
+	err := t.failNewCall()
 	return errors.Join(<-paused, wrap("new call", err))
 }
 
-// yield expects a partitioned client to report the loss of its lock before another client can
-// acquire it, and the lock to be available soon after the TTL.
+// abortPromptly cancels a call's context.
+//
+// Guarantee: a method returns when its context is done. Releases, and methods that take no context,
+// may take the client's timeout on top.
+func (t *trial) abortPromptly(u *use) error {
+	mustRelease := u.acquired.Load()
+	if t.call.noContext || mustRelease {
+		return u.abort(timeout + prompt)
+	}
+	return u.abort(prompt)
+}
+
+// failNewCall expects a call that starts during an outage to fail.
+//
+// Guarantee: if etcd cannot determine whether a lock is free, the result is an error.
+func (t *trial) failNewCall() error {
+	u := t.newUse(t.client)
+	ctx, cancel := context.WithTimeout(u.ctx, outageDeadline)
+	defer cancel()
+	u.ctx = ctx
+
+	u.start(t.call)
+	<-ctx.Done()
+	if err := t.abortPromptly(u); err != nil {
+		return err
+	}
+
+	if u.err == nil {
+		return errors.New("the call succeeded without etcd")
+	}
+	hadLock := u.acquired.Load()
+	if !hadLock && errors.Is(u.err, locker.ErrLost) {
+		return fmt.Errorf("the call mistook the outage for a lost lock: %w", u.err)
+	}
+	return nil
+}
+
+// yield has the rival take over the lock of a partitioned client.
+//
+// Guarantee: a holder that cannot renew its lease learns of the loss before another client can
+// acquire the lock, and the lock is available soon after the TTL.
 func (t *trial) yield() error {
 	r := t.rival.WaitAtMost(t.ttl+expiry).LockWait(t.t.Context(), t.heldName, theirs, nil)
 	if r.Err == nil && t.held.Held() {
@@ -173,10 +228,13 @@ func (t *trial) yield() error {
 }
 
 // recover expects the call to succeed after an outage.
+//
+// Guarantee: a client that has lost its lease creates a new one for future locks.
 func (t *trial) recover(deadline time.Time) error {
 	if err := t.recoverBy(t.client, deadline); err != nil {
 		return err
 	}
+
 	if check := t.paused.afterOutage; check != nil {
 		ctx, cancel := context.WithTimeout(t.t.Context(), progress)
 		defer cancel()
@@ -184,20 +242,24 @@ func (t *trial) recover(deadline time.Time) error {
 			return wrap("paused call", err)
 		}
 	}
-	return errors.Join(t.complete(t.client), closeInTime(t.client))
+
+	err := t.complete(t.client)
+	return errors.Join(err, closeInTime(t.client))
 }
 
 // recoverBy expects a client to acquire a lock again by the deadline.
 func (w *world) recoverBy(c locker.Client, deadline time.Time) error {
 	for {
-		r := c.WaitAtMost(max(time.Until(deadline), 1)).Lock(w.newName(), ours, nil)
+		left := max(time.Until(deadline), time.Nanosecond)
+		r := c.WaitAtMost(left).Lock(w.newName(), ours, nil)
 		if r.Msg == locker.Success {
 			return nil
 		}
+
 		if time.Now().After(deadline) {
 			return fmt.Errorf("the client did not recover within %v: %w", recovery, r.Err)
 		}
-		time.Sleep(50 * time.Millisecond)
+		time.Sleep(minPoll)
 	}
 }
 

@@ -12,6 +12,12 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
+// The pause between two polls of etcd starts at minPoll, and may double up to maxPoll.
+const (
+	minPoll = 50 * time.Millisecond
+	maxPoll = time.Second
+)
+
 // A use is one execution of a call, in its own goroutine. It pauses at its midpoint, where it holds
 // the lock, or waits for or watches the rival's lock, so that a failure can strike it there.
 type use struct {
@@ -28,9 +34,9 @@ type use struct {
 	// is valid once done is closed.
 	afterOutage func(context.Context) error
 
-	midpoint      chan struct{}
-	reachMidpoint func()
-	resumed       chan struct{}
+	midpoint      chan struct{} // closed by reachMidpoint
+	reachMidpoint func()        // may be called more than once
+	resumed       chan struct{} // closed when the call may continue from its midpoint
 	acquired      atomic.Bool   // the call has acquired a lock, which it must release
 	done          chan struct{} // closed when the call has returned
 	err           error         // valid once done is closed
@@ -38,7 +44,16 @@ type use struct {
 
 // newUse returns a use of a lock that no other use shares.
 func (t *trial) newUse(c locker.Client) *use {
-	u := &use{Client: c, name: t.newName(), newClient: t.newClient, other: t.rival, settled: t.settled, midpoint: make(chan struct{}), resumed: make(chan struct{}), done: make(chan struct{})}
+	u := &use{
+		Client:    c,
+		name:      t.newName(),
+		newClient: t.newClient,
+		other:     t.rival,
+		settled:   t.settled,
+		midpoint:  make(chan struct{}),
+		resumed:   make(chan struct{}),
+		done:      make(chan struct{}),
+	}
 	u.ctx, u.cancel = context.WithCancel(t.t.Context())
 	u.reachMidpoint = sync.OnceFunc(func() { close(u.midpoint) })
 	return u
@@ -58,33 +73,42 @@ func (t *trial) begin(c, rival locker.Client) (*use, error) {
 	u := t.newUse(c)
 	ctx, cancel := context.WithTimeout(u.ctx, progress)
 	defer cancel()
-	if t.call.rival != nil {
-		if u.rival = t.call.rival(ctx, rival, u.name); u.rival.Err != nil {
-			return nil, fmt.Errorf("rival: %w", u.rival.Err)
+
+	hasRival := t.call.rival != nil
+	if hasRival {
+		u.rival = t.call.rival(ctx, rival, u.name)
+		if u.rival.Err != nil {
+			return nil, wrap("rival", u.rival.Err)
 		}
 	}
+
 	u.start(t.call)
-	for pause := 50 * time.Millisecond; ; pause = min(2*pause, time.Second) {
+	for pause := minPoll; ; pause = min(2*pause, maxPoll) {
 		select {
 		case <-u.midpoint:
 			return u, nil
 		case <-u.done:
 			return u, u.err
 		case <-ctx.Done():
-			return nil, errors.Join(fmt.Errorf("the call made no progress within %v", progress), u.abort(progress))
+			abortErr := u.abort(progress)
+			return nil, errors.Join(fmt.Errorf("the call made no progress within %v", progress), abortErr)
 		case <-time.After(pause):
 		}
-		if t.call.rival != nil && u.isQueued(ctx, rival) {
+
+		// A waiting call is blocked inside the library, so only etcd can show its midpoint.
+		if hasRival && u.isQueued(ctx, rival) {
 			return u, nil
 		}
 	}
 }
 
-// isQueued reports whether etcd shows the call waiting for the rival. A writer that waits for a
-// reader is listed as a second holder.
+// isQueued reports whether etcd shows a waiter for the lock.
 func (u *use) isQueued(ctx context.Context, observer locker.Client) bool {
-	holders, _ := observer.Holders(ctx, u.name) // begin tries again after an error
-	return len(holders) > 1 || len(holders) == 1 && len(holders[0].Waiters) > 0
+	holders, _ := observer.Holders(ctx, u.name) // the caller tries again after an error
+	if len(holders) > 1 {
+		return true // a writer that waits for a reader is listed as a second holder
+	}
+	return len(holders) == 1 && len(holders[0].Waiters) > 0
 }
 
 // resume lets the call finish, and returns its error.
@@ -94,7 +118,8 @@ func (u *use) resume(within time.Duration) error {
 	case <-u.done:
 		return u.err
 	case <-time.After(within):
-		return errors.Join(fmt.Errorf("the call did not finish within %v", within), u.abort(progress))
+		abortErr := u.abort(progress)
+		return errors.Join(fmt.Errorf("the call did not finish within %v", within), abortErr)
 	}
 }
 
@@ -102,7 +127,7 @@ func (u *use) resume(within time.Duration) error {
 func (u *use) finish() error {
 	if u.rival.Msg == locker.Success {
 		if err := u.rival.Unlock(); err != nil {
-			return fmt.Errorf("rival: %w", err)
+			return wrap("rival", err)
 		}
 	}
 	return u.resume(progress)

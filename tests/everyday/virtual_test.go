@@ -66,6 +66,7 @@ type virtualCluster struct {
 	proposed int            // how many of those were writes
 }
 
+// A virtualMember is a member of a virtualCluster. It has a gRPC server for each group of clients.
 type virtualMember struct {
 	*memetcd.Member
 	cluster *virtualCluster
@@ -88,47 +89,79 @@ type virtualMember struct {
 const cores = 2
 
 func newVirtualCluster(t *testing.T, s situation) *virtualCluster {
-	c := &virtualCluster{etcd: memetcd.New(memetcd.Config{Members: members}), applying: make(chan struct{}, 1), failures: map[string]int{}, sent: map[string]int{}}
+	c := &virtualCluster{
+		etcd:     memetcd.New(memetcd.Config{Members: members}),
+		applying: make(chan struct{}, 1),
+		failures: map[string]int{},
+		sent:     map[string]int{},
+	}
 	life, cancel := context.WithCancel(context.Background())
 	c.life = life
 	c.loginTime.Store(int64(loginTime))
+
 	for i, member := range c.etcd.Members() {
-		m := &virtualMember{Member: member, cluster: c, up: true, cores: make(chan struct{}, cores), distance: s.latency[i]}
-		for g := range groups {
-			m.routes[g] = newRoute(&c.networks[g], &m.process)
-		}
-		m.routes[subjects].distance = m.distance
+		m := c.newMember(member, s.latency[i])
 		m.lag.Store(int64(s.commitTime))
 		c.members[i] = m
 		m.serve()
 	}
 	t.Cleanup(func() {
 		cancel()
-		c.writeTime.Store(0)
-		c.timers.Wait()
-		for _, m := range c.members {
-			m.shutDown()
-			for _, r := range m.routes {
-				routes.Delete(r.address.String())
-			}
-		}
-		c.etcd.Close()
+		c.shutDown()
 	})
+
 	if s.front != nil {
 		c.front = s.front(t, c)
-		t.Cleanup(func() { routes.Delete(c.front.address.String()) })
+		t.Cleanup(c.front.remove)
 	}
 	return c
 }
 
+func (c *virtualCluster) newMember(member *memetcd.Member, distance time.Duration) *virtualMember {
+	m := &virtualMember{
+		Member:   member,
+		cluster:  c,
+		up:       true,
+		cores:    make(chan struct{}, cores),
+		distance: distance,
+	}
+
+	for g := range groups {
+		m.routes[g] = newRoute(&c.networks[g], &m.process)
+	}
+	m.routes[subjects].distance = distance
+	return m
+}
+
+// shutDown stops all members, once c.life is canceled.
+func (c *virtualCluster) shutDown() {
+	c.writeTime.Store(0)
+	c.timers.Wait()
+
+	for _, m := range c.members {
+		m.shutDown()
+		for _, r := range m.routes {
+			r.remove()
+		}
+	}
+	c.etcd.Close()
+}
+
+// serve starts the member's gRPC servers. A member that starts knows no auth tokens.
 func (m *virtualMember) serve() {
 	m.cluster.mu.Lock()
 	m.tokens = map[string]bool{}
 	m.cluster.mu.Unlock()
+
 	for g, r := range m.routes {
-		h := handler{m, group(g)}
-		m.stops = append(m.stops, m.Serve(r.listen(), grpc.UnaryInterceptor(h.unary), grpc.StreamInterceptor(h.stream),
-			grpc.ReadBufferSize(4<<10), grpc.WriteBufferSize(4<<10)))
+		h := handler{virtualMember: m, group: group(g)}
+		stop := m.Serve(r.listen(),
+			grpc.UnaryInterceptor(h.unary),
+			grpc.StreamInterceptor(h.stream),
+			grpc.ReadBufferSize(bufferSize),
+			grpc.WriteBufferSize(bufferSize),
+		)
+		m.stops = append(m.stops, stop)
 	}
 }
 
@@ -143,6 +176,7 @@ func (c *virtualCluster) endpoints(g group) (all []string) {
 	if g == subjects && c.front != nil {
 		return []string{c.front.address.String()}
 	}
+
 	for _, m := range c.members {
 		all = append(all, m.routes[g].address.String())
 	}
@@ -167,61 +201,64 @@ func (c *virtualCluster) stop(i int) {
 	c.kill(i)
 }
 
-func (c *virtualCluster) kill(is ...int) {
-	for _, i := range is {
+func (c *virtualCluster) kill(indexes ...int) {
+	for _, i := range indexes {
 		c.members[i].Pause()
 		c.members[i].shutDown()
 	}
-	c.setUp(false, is...)
+	c.markDown(indexes...)
 }
 
-func (c *virtualCluster) start(is ...int) {
+func (c *virtualCluster) start(indexes ...int) {
 	time.Sleep(startupTime)
+
 	c.mu.Lock()
-	elect := !c.hasQuorum()
+	elect := !c.hasQuorumLocked()
 	c.mu.Unlock()
-	if elect { // before the old leader resumes, which would expire the leases that an election renews
+	if elect {
+		// On resuming, the old leader would expire the leases that the election renews.
 		leader := c.members[c.leader()]
 		leader.Isolate(true)
 		defer leader.Isolate(false)
 	}
-	for _, i := range is {
+
+	for _, i := range indexes {
 		c.members[i].Resume(0)
 	}
 	if elect {
 		c.etcd.ElectLeader()
 	}
-	for _, i := range is {
+
+	for _, i := range indexes {
 		c.members[i].serve()
 	}
-	c.setUp(true, is...)
+	c.markUp(indexes...)
 	time.Sleep(requestTime)
 }
 
 func (c *virtualCluster) freeze(i int) {
 	c.members[i].process.shut()
 	c.members[i].Pause()
-	c.setUp(false, i)
+	c.markDown(i)
 }
 
 func (c *virtualCluster) thaw(i int) {
 	c.members[i].Resume(0)
 	c.members[i].process.open()
-	c.setUp(true, i)
+	c.markUp(i)
 }
 
 func (c *virtualCluster) isolate(i int) {
 	c.members[i].Isolate(true)
-	c.setUp(false, i)
+	c.markDown(i)
 }
 
 func (c *virtualCluster) rejoin(i int) {
 	c.members[i].Isolate(false)
-	c.setUp(true, i)
+	c.markUp(i)
 }
 
-// hasQuorum requires c.mu.
-func (c *virtualCluster) hasQuorum() bool {
+func (c *virtualCluster) hasQuorumLocked() bool {
 	up := 0
 	for _, m := range c.members {
 		if m.up {
@@ -231,26 +268,39 @@ func (c *virtualCluster) hasQuorum() bool {
 	return up > members/2
 }
 
-// setUp records that members have joined or left the quorum, and schedules the consequences.
-func (c *virtualCluster) setUp(up bool, is ...int) {
+// markUp records that members have joined the quorum.
+func (c *virtualCluster) markUp(indexes ...int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, i := range is {
-		c.members[i].up = up
+
+	for _, i := range indexes {
+		c.members[i].up = true
 	}
-	if up {
-		return
-	}
-	c.timers.Go(func() {
-		// Just before the followers would start to reject requests that require a leader.
-		syncutil.Sleep(c.life, memetcd.ElectionTime-1)
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if !c.members[c.leader()].up {
-			c.etcd.ElectLeader()
-		}
-	})
 }
+
+// markDown records that members have left the quorum, which may lead to an election.
+func (c *virtualCluster) markDown(indexes ...int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	for _, i := range indexes {
+		c.members[i].up = false
+	}
+	c.timers.Go(c.electIfLeaderStaysDown)
+}
+
+func (c *virtualCluster) electIfLeaderStaysDown() {
+	// Just before the followers would start to reject requests that require a leader.
+	syncutil.Sleep(c.life, memetcd.ElectionTime-time.Nanosecond)
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.isLeaderDownLocked() {
+		c.etcd.ElectLeader()
+	}
+}
+
+func (c *virtualCluster) isLeaderDownLocked() bool { return !c.members[c.leader()].up }
 
 func (c *virtualCluster) slowDown(i int, lag time.Duration) { c.members[i].lag.Store(int64(lag)) }
 
@@ -265,13 +315,13 @@ func (c *virtualCluster) dropPackets(d time.Duration) {
 
 func (c *virtualCluster) sever(g group) {
 	for _, m := range c.members {
-		m.routes[g].sever(true)
+		m.routes[g].sever()
 	}
 }
 
 func (c *virtualCluster) heal(g group) {
 	for _, m := range c.members {
-		m.routes[g].sever(false)
+		m.routes[g].heal()
 	}
 	c.networks[g].open()
 }
@@ -292,11 +342,17 @@ func (c *virtualCluster) proposals() int {
 	return c.proposed
 }
 
+// takeSent returns the messages that the clients under test have sent since the last call, by kind.
+func (c *virtualCluster) takeSent() map[string]int { return c.take(c.sent) }
+
+// take returns a copy of counts that c.mu guards, and resets them.
 func (c *virtualCluster) take(counts map[string]int) map[string]int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	defer clear(counts)
-	return maps.Clone(counts)
+
+	taken := maps.Clone(counts)
+	clear(counts)
+	return taken
 }
 
 // A handler intercepts the RPCs that one group of clients sends to one member.
@@ -307,16 +363,17 @@ type handler struct {
 
 func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (resp any, err error) {
 	defer func() {
-		// etcd neither logs nor counts these errors of a read.
-		if !isRead(req) || err != rpctypes.ErrGRPCPermissionDenied && err != rpctypes.ErrGRPCUserEmpty {
+		if !isDeniedRead(req, err) {
 			h.record(ctx, info.FullMethod, err)
 		}
 	}()
-	if h.receive(info.FullMethod); h.group == subjects {
+
+	h.receive(info.FullMethod)
+	if h.group == subjects {
 		h.requested.Store(new(time.Now()))
 	}
-	if _, isLogin := req.(*pb.AuthenticateRequest); h.group == subjects && h.cluster.certified.Load() && !isLogin &&
-		metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC) == nil {
+
+	if h.isFromUnknownUser(ctx, req) {
 		return nil, rpctypes.ErrGRPCPermissionDenied
 	}
 	ctx = h.identify(ctx)
@@ -333,18 +390,39 @@ func (h handler) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	}
 
 	resp, err = serve(ctx, req)
-	if _, ok := req.(*pb.AuthRoleGrantPermissionRequest); ok && err == nil {
-		h.cluster.roleChanges.Add(1)
-	}
-	if login, ok := resp.(*pb.AuthenticateResponse); ok && err == nil {
-		h.cluster.mu.Lock()
-		for _, m := range h.cluster.members {
-			m.tokens[login.Token] = true
-		}
-		h.cluster.mu.Unlock()
+	if err == nil {
+		h.trackAuth(req, resp)
 	}
 	h.respond()
 	return resp, err
+}
+
+// isFromUnknownUser reports whether a request's only credential is a certificate that names no etcd
+// user.
+func (h handler) isFromUnknownUser(ctx context.Context, req any) bool {
+	if h.group != subjects || !h.cluster.certified.Load() {
+		return false
+	}
+
+	_, isLogin := req.(*pb.AuthenticateRequest)
+	hasToken := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC) != nil
+	return !isLogin && !hasToken
+}
+
+// trackAuth records the role change or the auth token that a successful request has produced.
+func (h handler) trackAuth(req, resp any) {
+	c := h.cluster
+	if _, ok := req.(*pb.AuthRoleGrantPermissionRequest); ok {
+		c.roleChanges.Add(1)
+	}
+
+	if login, ok := resp.(*pb.AuthenticateResponse); ok {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for _, m := range c.members {
+			m.tokens[login.Token] = true
+		}
+	}
 }
 
 func (h handler) stream(server any, s grpc.ServerStream, info *grpc.StreamServerInfo, serve grpc.StreamHandler) (err error) {
@@ -353,20 +431,39 @@ func (h handler) stream(server any, s grpc.ServerStream, info *grpc.StreamServer
 		h.cluster.streams.Add(1)
 		defer h.cluster.streams.Add(-1)
 	}
-	return serve(server, serverStream{s, h.identify(s.Context()), h, info.FullMethod})
+
+	return serve(server, serverStream{
+		ServerStream: s,
+		ctx:          h.identify(s.Context()),
+		handler:      h,
+		method:       info.FullMethod,
+	})
 }
 
+// isDeniedRead reports whether a read failed for lack of permissions, which etcd neither logs nor
+// counts.
+func isDeniedRead(req any, err error) bool {
+	denied := err == rpctypes.ErrGRPCPermissionDenied || err == rpctypes.ErrGRPCUserEmpty
+	return denied && isRead(req)
+}
+
+// isRead reports whether a request only reads one range.
 func isRead(req any) bool {
-	txn, _ := req.(*pb.TxnRequest)
-	_, isRange := req.(*pb.RangeRequest)
-	return isRange || len(txn.GetSuccess()) == 1 && txn.Success[0].GetRequestRange() != nil && len(txn.Failure) == 0
+	switch r := req.(type) {
+	case *pb.RangeRequest:
+		return true
+	case *pb.TxnRequest:
+		return len(r.Success) == 1 && r.Success[0].GetRequestRange() != nil && len(r.Failure) == 0
+	}
+	return false
 }
 
 // isWrite reports whether a request goes through the Raft log.
 func isWrite(req any) bool {
 	switch r := req.(type) {
 	case *pb.TxnRequest:
-		return slices.ContainsFunc(slices.Concat(r.Success, r.Failure), func(op *pb.RequestOp) bool { return op.GetRequestRange() == nil })
+		ops := slices.Concat(r.Success, r.Failure)
+		return slices.ContainsFunc(ops, func(op *pb.RequestOp) bool { return op.GetRequestRange() == nil })
 	case *pb.LeaseGrantRequest, *pb.LeaseRevokeRequest:
 		return true
 	}
@@ -382,7 +479,6 @@ func writesKeys(req any) bool {
 
 // work blocks for as long as a request occupies the cluster.
 func (h handler) work(ctx context.Context, req any) error {
-	c := h.cluster
 	switch req.(type) {
 	case *pb.RangeRequest:
 		// A read waits for a core in gRPC and in Raft, behind the logins.
@@ -390,35 +486,53 @@ func (h handler) work(ctx context.Context, req any) error {
 			h.cores <- struct{}{}
 			<-h.cores
 		}
+
 	case *pb.LeaseTimeToLiveRequest:
 		return h.forwardToLessor(ctx)
+
 	case *pb.AuthenticateRequest:
 		// A login is a linearizable read, a password check and a proposal.
-		if _, err := h.Range(ctx, &pb.RangeRequest{Key: []byte{0}}); ctx.Err() != nil || err == rpctypes.ErrGRPCLeaderChanged {
+		_, err := h.Range(ctx, &pb.RangeRequest{Key: []byte{0}})
+		if ctx.Err() != nil || err == rpctypes.ErrGRPCLeaderChanged {
 			return err
 		}
-		for range time.Duration(c.loginTime.Load()) / timeSlice {
-			h.cores <- struct{}{}
-			syncutil.Sleep(c.life, timeSlice)
-			<-h.cores
-		}
+		h.hashPassword()
 		if err := h.forward(ctx); err != nil {
 			return err
 		}
 	}
+
+	h.apply(req)
+	return nil
+}
+
+// hashPassword uses the CPU time of a login, one time slice at a time.
+func (h handler) hashPassword() {
+	cpuTime := time.Duration(h.cluster.loginTime.Load())
+	for range cpuTime / timeSlice {
+		h.cores <- struct{}{}
+		syncutil.Sleep(h.cluster.life, timeSlice)
+		<-h.cores
+	}
+}
+
+// apply blocks for as long as the member takes to apply a request, and counts it if it is a write.
+func (h handler) apply(req any) {
+	c := h.cluster
 	if isWrite(req) && h.group == subjects {
 		c.mu.Lock()
 		c.proposed++
 		c.mu.Unlock()
 	}
+
 	// A read waits until the writes ahead of it have been applied.
 	c.applying <- struct{}{}
 	if isWrite(req) {
 		time.Sleep(time.Duration(c.writeTime.Load()))
 	}
 	<-c.applying
+
 	time.Sleep(time.Duration(h.lag.Load()))
-	return nil
 }
 
 // identify returns a request's context with the credentials that the member sees.
@@ -433,34 +547,44 @@ func (h handler) identify(ctx context.Context) context.Context {
 func (h handler) checkToken(ctx context.Context) context.Context {
 	h.cluster.mu.Lock()
 	defer h.cluster.mu.Unlock()
-	if token := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC); len(token) > 0 && !h.tokens[token[0]] {
-		md, _ := metadata.FromIncomingContext(ctx)
-		md.Set(rpctypes.TokenFieldNameGRPC, "forgotten")
-		ctx = metadata.NewIncomingContext(ctx, md)
+
+	token := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC)
+	if len(token) == 0 || h.tokens[token[0]] {
+		return ctx
 	}
-	return ctx
+
+	md, _ := metadata.FromIncomingContext(ctx)
+	md.Set(rpctypes.TokenFieldNameGRPC, "forgotten")
+	return metadata.NewIncomingContext(ctx, md)
 }
 
 // forward drops a request if the leader has failed and no election has happened yet, as etcd does
 // with everything but reads. Package memetcd does the same for writes.
 func (h handler) forward(ctx context.Context) error {
 	h.cluster.mu.Lock()
-	lost := !h.cluster.members[h.cluster.leader()].up
+	leaderDown := h.cluster.isLeaderDownLocked()
 	h.cluster.mu.Unlock()
-	if lost {
-		syncutil.Sleep(ctx, memetcd.RequestTimeout)
-		return rpctypes.ErrGRPCTimeout
+
+	if leaderDown {
+		return timeOut(ctx)
 	}
 	return nil
 }
 
 // forwardToLessor is like [handler.forward] for a lease request, which bypasses Raft.
 func (h handler) forwardToLessor(ctx context.Context) error {
-	if c := h.cluster; c.unforwarded.Load() && h.virtualMember != c.members[c.leader()] {
-		syncutil.Sleep(ctx, memetcd.RequestTimeout)
-		return rpctypes.ErrGRPCTimeout
+	if h.cluster.unforwarded.Load() && !h.leads() {
+		return timeOut(ctx)
 	}
 	return h.forward(ctx)
+}
+
+func (h handler) leads() bool { return h.virtualMember == h.cluster.members[h.cluster.leader()] }
+
+// timeOut waits in vain for the etcd leader's response to a dropped request.
+func timeOut(ctx context.Context) error {
+	syncutil.Sleep(ctx, memetcd.RequestTimeout)
+	return rpctypes.ErrGRPCTimeout
 }
 
 // receive counts a message and delays it.
@@ -480,14 +604,23 @@ func (h handler) respond() {
 	}
 }
 
+// record counts an RPC for [virtualCluster.complaints] if it has failed.
 func (h handler) record(ctx context.Context, method string, err error) {
-	if err != nil && (ctx.Err() == nil || status.Code(err) == codes.FailedPrecondition) {
-		h.cluster.mu.Lock()
-		defer h.cluster.mu.Unlock()
-		h.cluster.failures[fmt.Sprint(path.Base(method), ": ", err)]++
+	if err == nil {
+		return
 	}
+	merelyCanceled := ctx.Err() != nil && status.Code(err) != codes.FailedPrecondition
+	if merelyCanceled {
+		return
+	}
+
+	h.cluster.mu.Lock()
+	defer h.cluster.mu.Unlock()
+	failure := fmt.Sprint(path.Base(method), ": ", err)
+	h.cluster.failures[failure]++
 }
 
+// A serverStream passes each of a stream's messages through its handler.
 type serverStream struct {
 	grpc.ServerStream
 	ctx     context.Context
@@ -502,6 +635,7 @@ func (s serverStream) RecvMsg(m any) error {
 	if err != nil {
 		return err
 	}
+
 	s.handler.receive(s.method)
 	if _, ok := m.(*pb.LeaseKeepAliveRequest); ok {
 		return s.handler.forwardToLessor(s.ctx)

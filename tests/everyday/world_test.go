@@ -3,7 +3,6 @@ package everyday
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -74,12 +73,21 @@ type world struct {
 }
 
 func newWorld(t *testing.T, c cluster, auth auth) *world {
-	w := &world{cluster: c, t: t, auth: auth, struck: make(chan struct{}), settled: make(chan struct{})}
+	w := &world{
+		cluster: c,
+		t:       t,
+		auth:    auth,
+		struck:  make(chan struct{}),
+		settled: make(chan struct{}),
+	}
+
 	config := locker.Config(c.adminEndpoints(), timeout)
 	if auth != anonymous {
-		etcdtest.EnableAuth(t, w.connectEtcd(config), map[string][]string{user: {prefix}})
+		cli := w.connectEtcd(config)
+		etcdtest.EnableAuth(t, cli, map[string][]string{user: {prefix}})
 		w.awaitAuth()
-		config.Username, config.Password = "root", etcdtest.PasswordOf("root")
+		config.Username = "root"
+		config.Password = etcdtest.PasswordOf("root")
 	}
 	w.admin = w.connectEtcd(config)
 
@@ -93,7 +101,8 @@ func newWorld(t *testing.T, c cluster, auth auth) *world {
 // that, and is then rejected.
 func (w *world) awaitAuth() {
 	for _, endpoint := range w.adminEndpoints() {
-		_, err := w.connectEtcd(locker.Config([]string{endpoint}, timeout)).Get(w.t.Context(), prefix)
+		cli := w.connectEtcd(locker.Config([]string{endpoint}, timeout))
+		_, err := cli.Get(w.t.Context(), prefix)
 		require.Error(w.t, err)
 	}
 }
@@ -108,6 +117,7 @@ func (w *world) connectEtcd(config clientv3.Config) *clientv3.Client {
 func (w *world) connectRival(g group, ttl time.Duration) locker.Client {
 	newClient, err := setup{auth: w.auth}.constructor(w, g, ttl)
 	require.NoError(w.t, err)
+
 	c, err := newClient()
 	require.NoError(w.t, err)
 	w.t.Cleanup(func() { c.Close() })
@@ -117,8 +127,12 @@ func (w *world) connectRival(g group, ttl time.Duration) locker.Client {
 // newName returns a lock name that is not a prefix of any other.
 func (w *world) newName() string { return fmt.Sprintf("%s%06d", prefix, w.names.Add(1)) }
 
-// follower returns a member that is not the etcd leader.
-func (w *world) follower() int { return (w.leader() + 1 + int(*seed%2)) % members }
+// follower returns a member that is not the etcd leader. The seed decides which one.
+func (w *world) follower() int {
+	const followers = members - 1
+	offset := 1 + int(*seed%followers)
+	return (w.leader() + offset) % members
+}
 
 // A participant is a trial of a call or of a command. Its methods are the steps of a situation.
 type participant interface {
@@ -136,87 +150,135 @@ type participant interface {
 
 // run takes all trials through a situation together.
 func (w *world) run(s situation, callTrials []*trial, commandTrials ...participant) {
+	const restartEvery = 3 // one trial in this many restarts, and the seed decides which
+	offset := int(*seed % restartEvery)
 	var trials []participant
 	for i, t := range callTrials {
-		t.restarts = (i+int(*seed%3))%3 == 0
+		t.restarts = (i+offset)%restartEvery == 0
 		trials = append(trials, t)
 	}
 	trials = append(trials, commandTrials...)
+
 	w.complaints() // discards those about starting the cluster
-	ttl := time.Minute
-	if s.holderLost {
-		ttl = holderTTL
-	}
-	w.rival, w.holder = w.connectRival(bystanders, time.Minute), w.connectRival(holders, ttl)
+	w.connectRivals(s)
+
 	w.each(trials, "before", w.spread, func(t participant) error { return t.prepare(s) })
 	if s.outage {
 		w.runOutage(s, trials)
 	} else {
 		w.runWithQuorum(s, trials)
 	}
+
+	w.closeRivals(s)
+	if s.healthy {
+		w.checkClean()
+	}
+}
+
+func (w *world) connectRivals(s situation) {
+	w.rival = w.connectRival(bystanders, time.Minute)
+
+	ttl := time.Minute
+	if s.holderLost {
+		ttl = holderTTL
+	}
+	w.holder = w.connectRival(holders, ttl)
+}
+
+func (w *world) closeRivals(s situation) {
 	assert.NoError(w.t, w.rival.Close())
-	if err := w.holder.Close(); !s.holderLost {
+
+	err := w.holder.Close()
+	if !s.holderLost {
 		assert.NoError(w.t, err)
 	}
-	if s.healthy {
-		assert.Empty(w.t, w.complaints(), "a healthy cluster must see no failed RPC and log no warning")
-		leases, err := w.admin.Leases(w.t.Context())
-		require.NoError(w.t, err)
-		assert.Empty(w.t, leases.Leases, "leases left after Close")
-	}
+}
+
+// checkClean checks a healthy cluster once all clients are closed.
+//
+// Guarantee: clients cause no alert or warning in etcd, and Close revokes their leases.
+func (w *world) checkClean() {
+	assert.Empty(w.t, w.complaints(), "a healthy cluster must see no failed RPC and log no warning")
+
+	leases, err := w.admin.Leases(w.t.Context())
+	require.NoError(w.t, err)
+	assert.Empty(w.t, leases.Leases, "leases left after Close")
 }
 
 // runWithQuorum expects every call to succeed and every lock to survive. The failure lasts until
 // the clients are closed.
 func (w *world) runWithQuorum(s situation, trials []participant) {
-	var end func()
+	var repair func() // valid once failing is done
 	var failing sync.WaitGroup
 	failing.Go(func() {
-		strike := sync.OnceFunc(func() { close(w.struck) })
-		if s.transient {
-			strike()
-		}
-		end = s.begin(w)
-		strike()
-		if s.healthy {
-			close(w.settled)
-		} else {
-			settling := time.AfterFunc(failover, func() { close(w.settled) })
-			w.t.Cleanup(func() { settling.Stop() })
-		}
+		repair = w.strike(s)
+		w.settle(s)
 		time.Sleep(w.duration)
 	})
 	defer func() {
 		failing.Wait()
-		if end != nil {
-			end()
+		if repair != nil {
+			repair()
 		}
 	}()
+
 	w.each(trials, "during", w.spread, participant.succeed)
 	failing.Wait()
-	w.each(trials, "paused call", 0, func(t participant) error { return t.survive(s) })
+	w.each(trials, "paused call", noSpread, func(t participant) error { return t.survive(s) })
+}
+
+// strike causes the failure, and closes w.struck.
+func (w *world) strike(s situation) (repair func()) {
+	if s.transient {
+		close(w.struck) // when begin returns, the failure is already over
+		return s.begin(w)
+	}
+
+	repair = s.begin(w)
+	close(w.struck)
+	return repair
+}
+
+// settle arranges for w.settled to be closed once the clients have had time to fail over.
+func (w *world) settle(s situation) {
+	if s.healthy {
+		close(w.settled)
+		return
+	}
+
+	settling := time.AfterFunc(failover, func() { close(w.settled) })
+	w.t.Cleanup(func() { settling.Stop() })
 }
 
 // runOutage expects calls to return promptly while etcd is unavailable, and to succeed afterward.
 func (w *world) runOutage(s situation, trials []participant) {
 	close(w.settled) // a call either fails during the outage or starts after the recovery
-	end := sync.OnceFunc(s.begin(w))
-	defer end()
+	repair := s.begin(w)
+	repair = sync.OnceFunc(repair)
+	defer repair()
+
 	over := time.After(w.duration)
-	w.each(trials, "during", 0, func(t participant) error { return t.endure(s) })
+	w.each(trials, "during", noSpread, func(t participant) error { return t.endure(s) })
 	<-over
-	end()
+
+	repair()
 	deadline := time.Now().Add(recovery)
-	w.each(trials, "after", 0, func(t participant) error { return t.recover(deadline) })
+	w.each(trials, "after", noSpread, func(t participant) error { return t.recover(deadline) })
 }
+
+// noSpread makes [world.each] start all trials right away.
+const noSpread = 0
 
 // each runs one step of all trials concurrently, and stops the test if any of them fails. Half of
 // the trials start right away, and the others at a random time within spread.
 func (w *world) each(trials []participant, step string, spread time.Duration, do func(participant) error) {
-	random := rand.New(rand.NewPCG(*seed, uint64(len(w.t.Name()+step))))
+	salt := len(w.t.Name() + step)
+	random := newRandom(uint64(salt))
+
 	var all sync.WaitGroup
 	for _, t := range trials {
-		delay := time.Duration(max(0, 2*random.Float64()-1) * float64(spread))
+		fraction := 2*random.Float64() - 1 // negative half of the time
+		delay := time.Duration(max(0, fraction) * float64(spread))
 		all.Go(func() {
 			time.Sleep(delay)
 			if err := do(t); err != nil {
@@ -225,6 +287,7 @@ func (w *world) each(trials []participant, step string, spread time.Duration, do
 		})
 	}
 	all.Wait()
+
 	if w.t.Failed() {
 		w.t.FailNow()
 	}
@@ -235,10 +298,13 @@ func (w *world) background(do func()) (stop func()) {
 	ctx, cancel := context.WithCancel(w.t.Context())
 	var running sync.WaitGroup
 	running.Go(func() {
-		for tick := time.Tick(100 * time.Millisecond); ctx.Err() == nil; <-tick {
+		tick := time.Tick(100 * time.Millisecond)
+		for ctx.Err() == nil {
 			do()
+			<-tick
 		}
 	})
+
 	return func() {
 		cancel()
 		running.Wait()
