@@ -31,7 +31,7 @@ jobs:
           - compat
           - command-race
           - versions
-          - everyday-full
+          - everyday-matrix everyday-full
           - simulations
           - delays
           - explorations

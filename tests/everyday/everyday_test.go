@@ -39,6 +39,7 @@ var (
 	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with a password, with a certificate and without authentication")
 	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
 	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")
+	half = flag.Uint("half", 0, "in virtual time, give each situation and setup only one TTL; an odd and an even `number` together cover all cells, and so does 0")
 )
 
 const (
@@ -56,9 +57,9 @@ func TestMain(m *testing.M) {
 }
 
 func TestVirtual(t *testing.T) {
-	for _, situation := range situations {
-		for _, setup := range virtualSetups(situation) {
-			for _, ttl := range ttls {
+	for row, situation := range situations {
+		for column, setup := range virtualSetups(situation) {
+			for _, ttl := range virtualTTLs(row, column) {
 				t.Run(fmt.Sprintf("%s/%s/%v", situation.name, setup.name, ttl), func(t *testing.T) {
 					t.Parallel()
 					simnet.Replay(t.Name(), *seed, func() {
@@ -68,6 +69,16 @@ func TestVirtual(t *testing.T) {
 			}
 		}
 	}
+}
+
+// virtualTTLs returns the TTLs for a situation and a setup, given their positions. With -half, the
+// TTLs alternate like the squares of a checkerboard, so every situation still meets both.
+func virtualTTLs(row, column int) []time.Duration {
+	if *half == 0 {
+		return ttls
+	}
+	i := (row + column + int(*half)) % len(ttls)
+	return ttls[i : i+1]
 }
 
 func testCell(t *testing.T, situation situation, setup setup, ttl time.Duration) {
