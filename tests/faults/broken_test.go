@@ -108,6 +108,14 @@ func TestStays(t *testing.T) {
 		"two writers":             {[]record{enter(a, 1, writing, 1), leave(a, 4, 1), enter(b, 2, writing, 2), leave(b, 5, 2)}, "client 1 is writing with token 1, and client 2 is writing"},
 		"a writer and a reader":   {[]record{enter(a, 2, writing, 2), leave(a, 3, 2), enter(b, 1, reading, 1), leave(b, 5, 1)}, "client 2 is reading"},
 		"a token that is too low": {[]record{enter(a, 1, writing, 2), leave(a, 2, 2), enter(b, 3, writing, 1), leave(b, 4, 1)}, "there was token 2 before"},
+		"a token that is too low after a reader": {
+			[]record{
+				enter(a, 1, writing, 2), leave(a, 2, 2),
+				enter(a, 3, reading, 3), leave(a, 4, 3),
+				enter(b, 5, writing, 1), leave(b, 6, 1),
+			},
+			"there was token 2 before",
+		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			h := &history{}

@@ -42,13 +42,20 @@ func (c *campaign) check() {
 		if r.Lost {
 			counts["lost"]++
 		}
+		if r.Kind == entered && r.Name == rwName {
+			counts[r.Value]++
+		}
 	}
 	c.t.Logf("%d processes: %v", len(c.all), counts)
 
-	require.Greater(c.t, counts[acquired], 100)
 	for _, b := range h.broken {
 		c.t.Error(b)
 	}
+
+	// Clients that acquire nothing break no rule.
+	require.Greater(c.t, counts[acquired], 100)
+	require.Positive(c.t, counts[reading], "read locks")
+	require.Positive(c.t, counts[writing], "write locks")
 }
 
 // changes reads the full history of every lock from etcd, which is never compacted in this test.

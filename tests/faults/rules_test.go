@@ -125,9 +125,11 @@ func (h *history) checkStays(name string, records []record) {
 	stays := h.stays(records)
 	for i, s := range stays {
 		h.checkExclusion(name, s, stays[i+1:])
-		if i > 0 {
-			h.checkTokenOrder(name, stays[i-1], s)
-		}
+	}
+
+	writers := slices.DeleteFunc(stays, func(s stay) bool { return !s.writes() })
+	for i := 1; i < len(writers); i++ {
+		h.checkTokenOrder(name, writers[i-1], writers[i])
 	}
 }
 
@@ -152,10 +154,6 @@ func (h *history) checkExclusion(name string, s stay, later []stay) {
 // checkTokenOrder checks that a writer gets a higher fencing token than the writer just before it,
 // unless Share has run its callback again without releasing the partition.
 func (h *history) checkTokenOrder(name string, previous, s stay) {
-	if !previous.writes() || !s.writes() {
-		return
-	}
-
 	callbackRanAgain := s.acquisition() == previous.acquisition()
 	if s.Token <= previous.Token && !callbackRanAgain {
 		h.fail("%s: client %d writes with token %d, and there was token %d before",
