@@ -101,7 +101,7 @@ func TestCopies(t *testing.T) {
 		originals := strings.Split(match[1], " and ")
 		code := unindent(match[2])
 		for name, text := range read(t, originals...) {
-			requirePart(t, unindent(text), code, name+" differs from its copy")
+			assertPart(t, unindent(text), code, name+" differs from its copy")
 		}
 	}
 }
