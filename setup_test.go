@@ -184,7 +184,7 @@ func noWork(context.Context, int64) error          { return nil }
 func noWorkAll(context.Context, []int64) error     { return nil }
 func noSlotWork(context.Context, int, int64) error { return nil }
 
-// These callbacks are for calls that must not acquire their locks.
+// These callbacks must not run, because their caller doesn't hold the locks.
 func notLocked(context.Context, int64) error      { panic("fn runs without the lock") }
 func notAllLocked(context.Context, []int64) error { panic("fn runs without the locks") }
 

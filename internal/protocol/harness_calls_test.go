@@ -106,11 +106,11 @@ func startQueue(etcd *server, name string, length int) (clients []*client, waite
 	return clients, waiters
 }
 
-// startClaim sets up a free lock whose first waiter, next, has not acquired it yet. claims are the
-// requests with which next is trying to, and they are all held back.
-func (s *server) startClaim(name string) (next *client, w *waiter, claims []*heldRequest) {
+// startClaim sets up a free lock whose first waiter, w, has not acquired it yet. claims are the
+// requests with which it is trying to, and they are all held back.
+func (s *server) startClaim(name string) (w *waiter, claims []*heldRequest) {
 	holder := s.newClient("holder")
-	next = s.newClient("next")
+	next := s.newClient("next")
 
 	holder.mustLock(name)
 	w = next.startWait(name)
@@ -119,7 +119,7 @@ func (s *server) startClaim(name string) (next *client, w *waiter, claims []*hel
 	claims = next.holdAll(deletes(name + "/.waiting/"))
 	s.revoke(holder.lease())
 	<-claims[0].arrived
-	return next, w, claims
+	return w, claims
 }
 
 // inBackground runs f in a goroutine and returns a channel for its result.

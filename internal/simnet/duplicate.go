@@ -72,7 +72,7 @@ func (l *Link) duplicate(name string, request any) *duplicate {
 		odds = rareOdds
 
 	case *pb.LeaseRevokeRequest:
-		d.subject = "" // every commit counts
+		// The subject stays empty, so every commit counts.
 
 	case *pb.TxnRequest:
 		if !writes(request) {

@@ -12,11 +12,11 @@ import (
 // handover measures the time from the start of a release until the next client holds the lock, with
 // two clients taking turns.
 func handover() {
-	const put, transaction, lock = 0, 1, 2
+	const put, transaction, handoff = 0, 1, 2
 	relays := []func() relay{
 		put:         func() relay { return openEvents(false /* transaction */) },
 		transaction: func() relay { return openEvents(true /* transaction */) },
-		lock:        func() relay { return openLocks(lockWait) },
+		handoff:     func() relay { return openLocks(lockWait) },
 	}
 	summary := func(took []float64) string { return fmt.Sprintf("%.1f (%.1f)", median(took), quantile(took, 0.9)) }
 
@@ -30,9 +30,9 @@ func handover() {
 		{250 * time.Millisecond, 10},
 	} {
 		took := timeRelays(relays, c.wait, c.turns)
-		ratio := median(took[lock]) / median(took[put])
+		ratio := median(took[handoff]) / median(took[put])
 		row(fmt.Sprint(c.wait.Milliseconds(), " ms"),
-			summary(took[put]), summary(took[transaction]), summary(took[lock]), cell(ratio, 2))
+			summary(took[put]), summary(took[transaction]), summary(took[handoff]), cell(ratio, 2))
 	}
 }
 

@@ -10,7 +10,7 @@ import (
 
 const (
 	blockSize  = 32                  // ports that one cluster may use
-	maxMembers = (blockSize - 1) / 3 // one port reserves the block, and each member needs three
+	maxMembers = (blockSize - 1) / 3 // one port reserves the block, and a member needs 3 or 4
 	firstPort  = 10000
 )
 

@@ -39,7 +39,7 @@ var (
 	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with a password, with a certificate and without authentication")
 	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
 	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")
-	half = flag.Uint("half", 0, "in virtual time, give each situation and setup only one TTL; an odd and an even `number` together cover all cells, and so does 0")
+	half = flag.Uint("half", 0, "if this `number` is not 0, run half of TestVirtual's cells; odd and even numbers select opposite halves")
 )
 
 const (

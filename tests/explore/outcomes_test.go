@@ -132,8 +132,9 @@ func (u *user) blockedByLocked(other *user) bool {
 
 	// It must have acquired the lock, before or afterward, because two callers must not reject each
 	// other.
-	overlapped := other.ended >= u.called || other.leaves
-	return other.succeeded && overlapped
+	overlapped := other.ended >= u.called
+	mayStillHold := overlapped || other.leaves
+	return other.succeeded && mayStillHold
 }
 
 // conflicts reports whether other is a different user, whose call can't share the lock with u's.

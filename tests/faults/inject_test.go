@@ -12,7 +12,7 @@ import (
 // A kind is a type of fault.
 type kind struct {
 	what   string
-	hurt   func(slot int) int // given the target's slot, the one that may see errors and lose locks
+	hurt   func(slot int) int // the slot that may see errors and lose locks, or everyone or none
 	inject injector
 }
 

@@ -62,7 +62,8 @@ type record struct {
 // boundsStay reports whether r is the beginning or the end of a critical section.
 func (r record) boundsStay() bool { return r.Kind == entered || r.Kind == left }
 
-// An acquisition identifies one time that a process got a given lock.
+// An acquisition identifies one time that a process got a given lock. Readers that share a fencing
+// token count as one.
 type acquisition struct {
 	by    *process
 	token int64

@@ -56,8 +56,9 @@ func (h *history) checkError(r record) {
 		return
 	}
 
-	end := max(r.From, r.To) // the record of a lost lock may have no To
-	clientHurt := h.hurt(r.by.slot, r.From.add(-ttl), end)
+	end := max(r.From, r.To)  // the record of a lost lock may have no To
+	since := r.From.add(-ttl) // with the TTL that hurt adds, a fault excuses errors for two TTLs
+	clientHurt := h.hurt(r.by.slot, since, end)
 	if !clientHurt {
 		h.fail("%s: client %d: an error without a reason: %+v", r.Name, r.by.number, r)
 	}
@@ -84,13 +85,13 @@ func (h *history) checkStored(name string, records []record, holds []hold) {
 }
 
 // checkWaits checks that a released lock goes to a waiter: no client waits for a free lock for
-// longer than [woken], unless a fault has recently hurt some client.
+// longer than [woken], unless a fault has hurt some client within the last two TTLs.
 func (h *history) checkWaits(name string, records []record, holds []hold) {
 	for i := 1; i < len(holds); i++ {
 		from, to := holds[i-1].ended.latest, holds[i].began.latest
 		gapUnknown := from == never || to == never
 		if gapUnknown {
-			continue // no client recorded the release, or the next acquisition
+			continue // no client recorded a successful release, or the next acquisition
 		}
 
 		for _, r := range records {

@@ -56,8 +56,8 @@ func reads(ctx context.Context, peers []peer) error {
 		omitRetry: true,
 	}
 	for _, n := range []int{1, readers} {
-		load := load{clients: n, goroutines: readers, hold: hold}
-		rates, err := throughput(ctx, peers, load, func(p peer, c *client, _ int) lock {
+		readLoad := load{clients: n, goroutines: readers, hold: hold}
+		rates, err := throughput(ctx, peers, readLoad, func(p peer, c *client, _ int) lock {
 			return c.newReadLock(p.key("reads"))
 		})
 		if err != nil {
