@@ -109,6 +109,12 @@ func (o overlay) replaceLocking(root, folder, lockFunction, unlockFunction strin
 			return err
 		}
 		text := string(data)
+
+		// A suite declares this constant, in any of its files, to find out about the delays.
+		if before, after, found := strings.Cut(text, "const delayed = false"); found {
+			text = before + "const delayed = true" + after
+			o[path] = text
+		}
 		if !lockCall.MatchString(text) {
 			continue
 		}
@@ -123,7 +129,7 @@ func (o overlay) replaceLocking(root, folder, lockFunction, unlockFunction strin
 
 		text = lockCall.ReplaceAllString(text, "${1}"+prefix+lockFunction+"(&$2)")
 		text = unlockCall.ReplaceAllString(text, "${1}"+prefix+unlockFunction+"(&$2)")
-		o[path] = strings.Replace(text, "const delayed = false", "const delayed = true", 1)
+		o[path] = text
 	}
 	return nil
 }
