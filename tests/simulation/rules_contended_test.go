@@ -6,88 +6,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
-
-// A wait is a blocking call for a lock, a slot or the door.
-type wait struct {
-	user   *user
-	method string
-	limit  int       // the number of slots, if the call waits for one
-	ended  time.Time // zero until the call stops waiting
-}
-
-// beginWait records a blocking call. u.mu must be held.
-func (u *user) beginWait(method, name string) *wait {
-	w, l := &wait{user: u, method: method, limit: u.limit}, u.lock(name)
-	l.waits = append(l.waits, w)
-	return w
-}
-
-// endWaits records that the calls have stopped waiting. It locks u.mu.
-func (u *user) endWaits(waits ...*wait) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	for _, w := range waits {
-		w.ended = time.Now()
-	}
-}
-
-// mayWait records a call to Lead or DoAll, which may wait for its locks at any time until it
-// returns. It locks u.mu.
-func (u *user) mayWait(method string, names ...string) (returned func()) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	var waits []*wait
-	for _, name := range names {
-		waits = append(waits, u.beginWait(method, name))
-	}
-	return func() { u.endWaits(waits...) }
-}
-
-// kindOf classifies a key as "lock", "slot", "reader" or "writer".
-func kindOf(key string) string {
-	switch {
-	case isSlot(key):
-		return "slot"
-	case key == door:
-		return "writer"
-	case strings.HasPrefix(key, readers):
-		return "reader"
-	}
-	return "lock"
-}
-
-// publicName returns the name that callers use for the lock that a key belongs to.
-func publicName(key string) string {
-	name, _, _ := strings.Cut(key, "/")
-	return name
-}
-
-// keepOrYield holds a lock for a random time, or until done is closed. Some holders call Contended,
-// and keep the lock until it signals a waiter, often for long enough that a missed signal would
-// exceed [simulation.signalLimit].
-func (u *user) keepOrYield(h *hold, r locker.Report, done <-chan struct{}) {
-	if !u.yields || u.rand.IntN(5) > 0 {
-		u.keep(done)
-		return
-	}
-	if u.rand.IntN(2) == 0 {
-		u.keep(done)
-	}
-	asked, contended := time.Now(), r.Contended()
-	select {
-	case <-contended:
-	case <-done:
-	case <-time.After(upTo(u.rand, 2*u.signalLimit())):
-	}
-	u.checkContended(h, asked, contended)
-	if contended == nil || r.Contended() != contended {
-		u.fail("client %s: Contended of %s returned nil or two different channels", u.client.name, h.lock.name)
-	}
-	u.client.link.AwaitThaw()
-}
 
 // signalLimit is how long Contended may take to signal a waiter in the calm.
 func (s *simulation) signalLimit() time.Duration { return 2*grace + s.slack() }
@@ -140,17 +60,6 @@ func (s *simulation) rivalsOf(h *hold) *lockState {
 	return s.queueOf(h.lock)
 }
 
-// wants reports whether w is a kind of call that signals the holder of h.
-func (w *wait) wants(h *hold) bool {
-	switch kindOf(h.lock.name) {
-	case "reader":
-		return w.method == "write"
-	case "slot":
-		return slotName(w.limit) > h.lock.name // there are fewer than ten slots
-	}
-	return true
-}
-
 // hadWaiter reports whether another caller has waited for h since its key was written. A queue
 // entry also counts, even if its caller has given up or crashed, unless it is the entry of h's own
 // call under h's lease. Under a lease that the client has lost, it looks like anyone else's.
@@ -174,11 +83,15 @@ func (u *user) hadWaiter(h *hold) bool {
 	})
 }
 
-// An entry is a version of a queue entry, from one put until the next change.
-type entry struct {
-	lease int64
-	value string
-	ended time.Time // zero while etcd has the entry
+// wants reports whether w is a kind of call that signals the holder of h.
+func (w *wait) wants(h *hold) bool {
+	switch kindOf(h.lock.name) {
+	case "reader":
+		return w.method == "write"
+	case "slot":
+		return slotName(w.limit) > h.lock.name // there are fewer than ten slots
+	}
+	return true
 }
 
 // fits reports whether the waiter could use the lock or slot of h. The value of a semaphore's entry
@@ -187,22 +100,4 @@ func (e *entry) fits(h *hold) bool {
 	slots, _, _ := strings.Cut(e.value, " ")
 	limit, _ := strconv.Atoi(slots)
 	return !isSlot(h.lock.name) || slotName(limit) > h.lock.name
-}
-
-// putEntry records that the entry of a lease was created or replaced.
-func (l *lockState) putEntry(lease int64, value []byte) {
-	l.endEntry(lease)
-	l.entries = append(l.entries, &entry{lease: lease, value: string(value)})
-}
-
-// endEntry records that the entry of a lease is gone, if there was one.
-func (l *lockState) endEntry(lease int64) {
-	for _, e := range slices.Backward(l.entries) {
-		if e.lease == lease {
-			if e.ended.IsZero() {
-				e.ended = time.Now()
-			}
-			return
-		}
-	}
 }

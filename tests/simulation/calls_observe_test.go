@@ -9,6 +9,67 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
+// read looks up a lock's holder with Holder, Get or Holders. The result must have been true at some
+// point during the call. Once the simulation has settled, the call may fail only if the client is
+// closed.
+func (u *user) read() {
+	if u.rand.IntN(3) == 0 {
+		u.holder(u.anyName())
+		return
+	}
+	name, began, done := u.anyName(), time.Now(), u.within("a read", u.client, timeout)
+	var value string
+	var err error
+	if u.rand.IntN(2) == 0 {
+		value, err = u.client.Get(name)
+		if errors.As(err, new(locker.LockNotFound)) {
+			err = nil
+		}
+	} else {
+		var holders []locker.Holder
+		holders, err = u.client.Holders(context.Background(), name)
+		if i := slices.IndexFunc(holders, func(h locker.Holder) bool { return h.Name == name }); i >= 0 {
+			value = holders[i].Value
+		}
+	}
+	done()
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	switch {
+	case err != nil && !errors.Is(err, locker.ErrClosed) && u.inexcusable(err):
+		u.broken("client %s failed to read %s although etcd is responding: %v", u.client.name, name, err)
+	case err == nil && !u.lock(name).hadValue(began, value):
+		u.broken("client %s read %s as %q, a value it did not have during the call", u.client.name, name, value)
+	}
+}
+
+// holder calls Holder and checks that it returns a state that the key had during the call. The
+// token is 0 if the lock was free or the call failed. It locks u.mu.
+func (u *user) holder(name string) (token int64) {
+	c := u.beginCall(context.Background(), "Holder")
+	h, err := u.client.Holder(c.ctx, name)
+	c.end()
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	l := u.lock(name)
+	if errors.As(err, new(locker.LockNotFound)) {
+		u.outcomes["Holder: free"]++
+		if !l.hadValue(c.began, "") {
+			u.broken("client %s: Holder reported that %s is free, but it was held during the whole call", u.client.name, name)
+		}
+		return 0
+	}
+	u.count("Holder", err)
+	u.checkError(c, "Holder", name, err)
+	matches := func(v *version) bool {
+		return v.value == h.Value && v.revision == h.Token && v.lease == h.Lease && v.lasted(c.began)
+	}
+	if err == nil && (h.Name != name || !slices.ContainsFunc(l.versions, matches)) {
+		u.broken("client %s: Holder returned %+v, a state that %s did not have during the call", u.client.name, h, name)
+	}
+	return h.Token
+}
+
 // A watcher tracks the values that a Watch call has sent.
 type watcher struct {
 	lock  *lockState
@@ -81,17 +142,6 @@ func (u *user) saw(w *watcher, value string) {
 		w.at = []int{len(w.lock.values) - 2}
 	}
 	w.last, w.any = value, true
-}
-
-// checkWatcher checks that Watch has sent the current value, unless the change is too recent; see
-// [user.mustSee]. It locks u.mu.
-func (u *user) checkWatcher(w *watcher) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	now := w.lock.values[len(w.lock.values)-1]
-	if old := min(time.Since(w.lock.since), time.Since(w.began)); u.mustSee(old) && (!w.any || w.last != now) {
-		u.broken("client %s still sees %s as %q, but for %v it has been %q", u.client.name, w.lock.name, w.last, old, now)
-	}
 }
 
 // watchFailed checks that Watch or Follow failed only because the client was closed. It applies
@@ -168,24 +218,4 @@ func (u *user) followed(f *follower, h locker.Holder) {
 		u.broken("client %s: Follow reported that %s has token %d after token %d", u.client.name, f.lock.name, h.Token, f.token)
 	}
 	f.last, f.token = h, max(f.token, h.Token)
-}
-
-// checkFollowed checks that Follow has reported the current holder, unless the change is too
-// recent; see [user.mustSee]. It locks u.mu.
-func (u *user) checkFollowed(f *follower) {
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	token := int64(0)
-	if f.lock.now != nil {
-		token = f.lock.now.revision
-	}
-	if old := min(time.Since(f.lock.since), time.Since(f.began)); u.mustSee(old) && f.last.Token != token {
-		u.broken("client %s still believes that %s has token %d, but for %v it has had %d", u.client.name, f.lock.name, f.last.Token, old, token)
-	}
-}
-
-// mustSee reports whether an observer must have seen a change of this age. That requires a settled
-// simulation, an open client, and an age of more than [grace] plus the slack.
-func (u *user) mustSee(old time.Duration) bool {
-	return u.settled() && u.client.closing.IsZero() && old > grace+u.slack()
 }

@@ -2,20 +2,10 @@ package simulation
 
 import (
 	"context"
-	"fmt"
-	"strings"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
 )
-
-// The name of the simulation's semaphore, and the name under which its slots share a queue.
-const (
-	semaphore = "s"
-	slotQueue = semaphore + "/.slots"
-)
-
-func slotName(slot int) string { return fmt.Sprint(slotQueue, "/#", slot) }
 
 // slot acquires and releases a semaphore slot. One call in four picks a random slot count, which
 // may be lower than the real one.
@@ -96,50 +86,4 @@ func (u *user) useSlot(r locker.Report, names []string, value string) {
 	h := u.beginHold(u, slotName(r.Slot), value, r.Token, r.Done, r.Cause)
 	u.keepOrYield(h, r, r.Done)
 	u.release(h, r, nil)
-}
-
-// triedSlots is like [user.tried] for a semaphore. A rejection without an error requires that every
-// slot was busy during the call, or that another caller was waiting for one.
-func (u *user) triedSlots(names []string, value string, began time.Time, ok bool, err error) {
-	u.checkFailure(began, err, names...)
-	sinceHeard := began.Sub(u.client.link.Heard())
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if ok || err != nil || u.restoredAt.After(began) {
-		return
-	}
-	awaited := u.lock(slotQueue).wasBusy(began, value)
-	for _, name := range names {
-		l := u.lock(name)
-		busy := awaited || l.wasBusy(began, value)
-		switch {
-		case l.heldBy(u.client.name, began), busy && sinceHeard <= timeout+grace:
-		case !busy:
-			u.broken("client %s was told that every slot is held, but %s was free", u.client.name, name)
-		default:
-			u.broken("client %s was told that every slot is held, but has not heard from etcd for %v", u.client.name, sinceHeard)
-		}
-	}
-}
-
-// queueOf returns the state that tracks l's queue. All semaphore slots share one queue.
-func (s *simulation) queueOf(l *lockState) *lockState {
-	if isSlot(l.name) {
-		return s.lock(slotQueue)
-	}
-	return l
-}
-
-func isSlot(name string) bool { return strings.HasPrefix(name, slotQueue+"/#") }
-
-// waitersFor returns the users that should get l when it is free. It returns nil for a slot that is
-// beyond any waiter's slot count, because that waiter blocks those behind it.
-func (s *simulation) waitersFor(l *lockState) map[*user]time.Time {
-	q := s.queueOf(l)
-	for u := range q.waiting {
-		if isSlot(l.name) && slotName(u.limit) <= l.name { // there are fewer than ten slots
-			return nil
-		}
-	}
-	return q.waiting
 }

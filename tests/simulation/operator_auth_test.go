@@ -11,6 +11,19 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
+// The etcd user that the clients and the operator log in as.
+const (
+	userName      = "root"
+	firstPassword = "secret"
+)
+
+func (o *operator) addUser() {
+	o.request("adds the user", func(ctx context.Context, m *memetcd.Member) {
+		m.UserAdd(ctx, &pb.AuthUserAddRequest{Name: userName, Password: firstPassword})
+		m.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: userName, Role: "root"})
+	})
+}
+
 // password returns the user's current password, as a secret store would. A restore can bring back
 // an earlier password.
 func (o *operator) password(context.Context) (string, error) {
@@ -25,6 +38,14 @@ func (o *operator) logIn(ctx context.Context, m *memetcd.Member) context.Context
 	}
 	return memetcd.WithToken(ctx, resp.Token)
 }
+
+// enableAuth enables authentication. Until then, the clients have no auth token.
+func (o *operator) enableAuth(*rand.Rand, time.Duration) {
+	o.request("enables authentication", func(ctx context.Context, m *memetcd.Member) { m.AuthEnable(ctx, &pb.AuthEnableRequest{}) })
+}
+
+// expireTokens invalidates all auth tokens, which forces the clients to log in again.
+func (o *operator) expireTokens(*rand.Rand, time.Duration) { o.cluster.ExpireTokens() }
 
 // changePassword changes the password, which invalidates all auth tokens. The clients fetch the new
 // password at their next login.

@@ -1,8 +1,6 @@
 package simulation
 
 import (
-	"context"
-	"flag"
 	"slices"
 	"strings"
 	"testing"
@@ -10,104 +8,57 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-
-	"github.com/PumpkinSeed/locker"
 )
 
-// The name and keys of the simulation's read-write lock. A writer holds the door. The readers in
-// one client share a key with the prefix readers, and a reader that had to wait holds the door
-// briefly.
-const (
-	rwLock  = "r"
-	door    = rwLock + "/.rw/door"
-	readers = rwLock + "/.rw/reader/"
-	writes  = "write " // the prefix of the door's value while a writer holds it
-)
-
-// everyRW makes the clients use the read-write lock in every seed, except those in which all calls
-// use the semaphore:
-//
-//	go test -C tests ./simulation -seeds 1000 -rw
-var everyRW = flag.Bool("rw", false, "make the clients use a read-write lock in every seed")
-
-// readOrWrite acquires and releases the read-write lock. One call in four is a writer.
-func (u *user) readOrWrite() {
-	l, what, value := u.client.ReadLock(rwLock), "read", u.value()
-	if u.rand.IntN(4) == 0 {
-		l, what = u.client.WriteLock(rwLock), "write"
-	}
-	waits := u.rand.IntN(u.client.tries) > 0
-	if !waits { // align try-locks to 100 ms boundaries, so that they race
-		time.Sleep(100*time.Millisecond - time.Since(u.start)%(100*time.Millisecond))
-	}
-	began := time.Now()
-	if what == "read" {
-		u.mu.Lock()
-		u.reading[u.client.name]++
-		u.mu.Unlock()
-	}
-	ctx, cancel := context.Background(), func() {}
-	var done func()
-	if waits {
-		ctx, cancel = u.patience()
-		done = u.wait(ctx, what, door)
-	} else {
-		value += impatient
-		done = u.within("a try to "+what, u.client, timeout)
-	}
-	defer cancel()
-	if u.rand.IntN(2) == 0 {
-		f := &function{user: u, value: value, done: done, release: timeout}
-		run := func(ctx context.Context, token int64) error {
-			f.name, f.value = u.rwKey(what, value, token)
-			return f.run(ctx, token)
-		}
-		var err error
-		if waits {
-			err = l.Do(ctx, value, run)
-		} else {
-			_, err = l.TryDo(ctx, value, run)
-		}
-		f.done()
-		if !f.ran {
-			u.checkRWFailure(what, value, waits, began, err)
-		}
-		return
-	}
-	acquire := l.Lock
-	if waits {
-		acquire = l.LockWait
-	}
-	r := acquire(ctx, value)
-	done()
-	if r.Msg != locker.Success {
-		u.checkRWFailure(what, value, waits, began, r.Err)
-		return
-	}
-	name, value := u.rwKey(what, value, r.Token)
-	h := u.beginHold(u, name, value, r.Token, r.Done, r.Cause)
-	u.keepOrYield(h, r, r.Done)
-	u.release(h, r, nil)
-}
-
-// rwKey returns the key and stored value of the reader or writer with this token. The readers in a
-// client share one key, which has the first reader's value. It locks u.mu.
-func (u *user) rwKey(what, value string, token int64) (string, string) {
-	if what == "write" {
-		return door, writes + value
-	}
+// tried checks the outcome of a try-lock. A rejection without an error requires that the lock was
+// busy during the call, and that the client has recently heard from etcd. Neither is required if
+// the client itself held the lock, or if a backup was restored during the call. It locks u.mu.
+func (u *user) tried(name, value string, began time.Time, ok bool, err error) {
+	u.checkFailure(began, err, name)
+	sinceHeard := began.Sub(u.client.link.Heard())
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	key, last := readers, &version{} // if nothing matches, a key that etcd never had
-	for name, l := range u.locks {
-		for _, v := range l.versions {
-			// Pick the latest match, because etcd reuses revisions after a restore.
-			if strings.HasPrefix(name, readers) && v.revision == token && u.owners[v.lease] == u.client.name && v.began.After(last.began) {
-				key, last = name, v
-			}
+	l := u.lock(name)
+	busy := l.wasBusy(began, value)
+	switch {
+	case ok || err != nil || u.restoredAt.After(began), l.heldBy(u.client.name, began), busy && sinceHeard <= timeout+grace:
+	case !u.unless(heldByDoAll, l.grouped > 0):
+	case !busy:
+		u.broken("client %s was told that %s is held, but the lock was free", u.client.name, name)
+	default:
+		u.broken("client %s was told that %s is held, but has not heard from etcd for %v", u.client.name, name, sinceHeard)
+	}
+}
+
+// triedSlots is like [user.tried] for a semaphore. A rejection without an error requires that every
+// slot was busy during the call, or that another caller was waiting for one.
+func (u *user) triedSlots(names []string, value string, began time.Time, ok bool, err error) {
+	u.checkFailure(began, err, names...)
+	sinceHeard := began.Sub(u.client.link.Heard())
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if ok || err != nil || u.restoredAt.After(began) {
+		return
+	}
+	awaited := u.lock(slotQueue).wasBusy(began, value)
+	for _, name := range names {
+		l := u.lock(name)
+		busy := awaited || l.wasBusy(began, value)
+		switch {
+		case l.heldBy(u.client.name, began), busy && sinceHeard <= timeout+grace:
+		case !busy:
+			u.broken("client %s was told that every slot is held, but %s was free", u.client.name, name)
+		default:
+			u.broken("client %s was told that every slot is held, but has not heard from etcd for %v", u.client.name, sinceHeard)
 		}
 	}
-	return key, last.value
+}
+
+// wasBusy reports whether the lock was held, believed to be held, or waited for at any time since
+// then, which justifies rejecting a try-lock that began then. value is that try-lock's own value,
+// and a key that has it does not count.
+func (l *lockState) wasBusy(then time.Time, value string) bool {
+	return len(l.holds) > 0 || l.returning > 0 || l.leading > 0 || !l.idle.Before(then) || len(l.waiting) > 0 || len(l.queue) > 0 || !l.queued.Before(then) || slices.ContainsFunc(l.versions, func(v *version) bool { return v.value != value && v.lasted(then) })
 }
 
 // checkRWFailure checks a failed attempt to acquire the read-write lock. Only a try-lock may fail
@@ -225,80 +176,6 @@ func (s *simulation) tracesToHolder(r rejection, visited map[string]bool) bool {
 		}
 	}
 	return false
-}
-
-// sharesReaderKey reports whether h is a reader whose key may outlast its release, because other
-// readers in client c hold the key, are releasing it, or are about to join it. began is when the
-// release was called.
-//
-// New readers must not join once a writer holds the door. That is enforced only after the writer
-// has been there for a moment in a settled simulation, because the client may not know of it
-// sooner. The key must have been held for a moment too, because readers that waited for the first
-// one's attempt share its result.
-func (s *simulation) sharesReaderKey(h *hold, c *client, began time.Time) bool {
-	if !strings.HasPrefix(h.lock.name, readers) {
-		return false
-	}
-	const moment = 100 * time.Millisecond
-	var holding, closed bool
-	held := time.Since(h.from)
-	for _, v := range h.lock.versions { // a restore may have brought the key back as another version
-		for _, other := range v.holds {
-			if v.revision == h.revision && other != h {
-				held = max(held, time.Since(other.from))
-				holding = holding || other.released.IsZero()
-				closed = closed || !c.closing.IsZero() && !other.released.Before(c.closing) && !other.released.Before(began)
-			}
-		}
-	}
-	v := s.lock(door).now
-	writer := v != nil && strings.HasPrefix(v.value, writes) && min(time.Since(v.began), held) > moment && s.settled()
-	return holding || s.reading[h.client] > 0 && !writer || !s.unless(closedReader, closed)
-}
-
-// checkRWExclusion checks that a writer excludes all other holders, and that its token is higher
-// than those of earlier holders and lower than those of later ones. A holder whose key was removed
-// by an external writer is excused.
-func (s *simulation) checkRWExclusion(h *hold) {
-	reads := strings.HasPrefix(h.lock.name, readers)
-	if h.excused || !reads && h.lock.name != door {
-		return
-	}
-	for name, l := range s.locks {
-		for _, other := range l.holds {
-			if !other.excused && (name == door || !reads && strings.HasPrefix(name, readers)) {
-				s.broken("clients %s and %s hold %s and %s at the same time", h.client, other.client, h.lock.name, name)
-			}
-		}
-	}
-	if h.revision <= s.writer || !reads && h.revision <= s.reader {
-		s.broken("client %s holds %s with token %d, after a writer with %d and a reader with %d", h.client, h.lock.name, h.revision, s.writer, s.reader)
-	}
-	if reads {
-		s.reader = max(s.reader, h.revision)
-	} else {
-		s.writer = h.revision
-	}
-}
-
-// noReadersFor returns how long there have been no reader keys, if l is the door. A writer that
-// holds the door has to wait for them to go. For any other lock, it returns the age of the
-// simulation, so that it has no effect on a minimum.
-func (s *simulation) noReadersFor(l *lockState) time.Duration {
-	unread := time.Since(s.start)
-	if l.name != door {
-		return unread
-	}
-	for name, reader := range s.locks {
-		switch {
-		case !strings.HasPrefix(name, readers):
-		case reader.now != nil:
-			return 0
-		default:
-			unread = min(unread, time.Since(reader.since))
-		}
-	}
-	return unread
 }
 
 // checkRejections accepts a chain of rejections only if it begins with a holder and has no gap.

@@ -1,0 +1,52 @@
+package simulation
+
+import (
+	"slices"
+	"time"
+)
+
+// An acquisition identifies a call that acquired a lock, because each call uses a unique value.
+type acquisition struct{ name, value string }
+
+// A lockToken is a lock name and a fencing token, as passed to Extend and Release.
+type lockToken struct {
+	name  string
+	token int64
+}
+
+// A tokenCall records that a client has called Extend or Release.
+type tokenCall struct {
+	client, method string
+	lockToken
+}
+
+// A detachment records a call to Detach.
+type detachment struct {
+	client    *client
+	from      *version // the attached lock
+	began     time.Time
+	failed    time.Time // when Detach returned an error; zero otherwise
+	succeeded bool
+}
+
+// called reports whether a client has called Extend or Release with the token of the detached lock
+// that uses this lease.
+func (s *simulation) called(client, method string, lease int64) bool {
+	return slices.ContainsFunc(s.detached[lease], func(t lockToken) bool { return s.tokenCalls[tokenCall{client, method, t}] })
+}
+
+// promise records that a call has promised a detached lock until the given time. It also checks the
+// lease's expiry in etcd, because a later Extend or Release would usually hide a false promise. It
+// locks s.mu.
+func (s *simulation) promise(l *lockState, v *version, began, until time.Time) {
+	expiry, exists := s.cluster.LeaseExpiry(v.lease)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if exists && v.ended.IsZero() && s.restoredAt.Before(began) && expiry.Before(until) {
+		s.broken("the lease of %s with token %d expires %v earlier than promised", l.name, v.revision, until.Sub(expiry))
+	}
+	if until.After(v.until) {
+		v.until = until
+	}
+	s.checkPromise(l, v)
+}
