@@ -3,6 +3,7 @@ package simulation
 import (
 	"fmt"
 	"hash/fnv"
+	"strings"
 	"time"
 )
 
@@ -16,7 +17,8 @@ type history struct {
 
 // note adds a line to the history.
 func (h *history) note(format string, args ...any) {
-	h.log = append(h.log, fmt.Sprintf("%8.4f  ", time.Since(h.start).Seconds())+fmt.Sprintf(format, args...))
+	timestamp := fmt.Sprintf("%8.4f  ", time.Since(h.start).Seconds())
+	h.log = append(h.log, timestamp+fmt.Sprintf(format, args...))
 }
 
 // broken records a violation of a guarantee.
@@ -26,6 +28,15 @@ func (h *history) broken(format string, args ...any) {
 		h.firstViolation = len(h.log)
 	}
 	h.violations = append(h.violations, h.log[len(h.log)-1])
+}
+
+// text returns the whole history.
+func (h *history) text() string { return strings.Join(h.log, "\n") }
+
+// excerpt returns up to the given number of lines, ending with the first violation.
+func (h *history) excerpt(lines int) string {
+	from := max(0, h.firstViolation-lines)
+	return strings.Join(h.log[from:h.firstViolation], "\n")
 }
 
 // hash returns a fingerprint of the history.

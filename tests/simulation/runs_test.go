@@ -38,22 +38,32 @@ type run struct {
 
 // runs returns this process's share of the runs that the flags select. It uses every nth seed.
 func runs(t *testing.T, n uint64) iter.Seq[run] {
-	count := *seeds
-	if count == 0 {
-		count = 20
-		if *firstSeed != 1 {
-			count = 1
-		}
-	}
+	end := *firstSeed + seedCount()
 	return func(yield func(run) bool) {
 		var number uint64
-		for seed := *firstSeed; seed < *firstSeed+count; seed += n {
+		for seed := *firstSeed; seed < end; seed += n {
 			for i := range *schedules {
-				if number++; processes.Mine(number) && !yield(run{t.Name(), seed, *firstSchedule + i}) {
+				number++
+				if !processes.Mine(number) {
+					continue
+				}
+				if !yield(run{test: t.Name(), seed: seed, schedule: *firstSchedule + i}) {
 					return
 				}
 			}
 		}
+	}
+}
+
+// seedCount returns the value of -seeds, or its default.
+func seedCount() uint64 {
+	switch {
+	case *seeds != 0:
+		return *seeds
+	case *firstSeed != 1:
+		return 1
+	default:
+		return 20
 	}
 }
 
@@ -74,7 +84,8 @@ func (r run) command() string {
 	if delayed {
 		overlay += " -delays"
 	}
-	return fmt.Sprintf(`go test -C tests -overlay "$(%s)" ./simulation -run %s %s`, overlay, r.test, strings.Join(r.flags(), " "))
+	flags := strings.Join(r.flags(), " ")
+	return fmt.Sprintf(`go test -C tests -overlay "$(%s)" ./simulation -run %s %s`, overlay, r.test, flags)
 }
 
 // bubble calls simulate in virtual time. A leaked goroutine makes synctest panic, which counts as a
@@ -85,7 +96,10 @@ func (r run) bubble(t *testing.T, h *history, simulate func()) {
 			h.broken("panic: %v", p)
 		}
 	}()
-	pprof.SetGoroutineLabels(pprof.WithLabels(t.Context(), pprof.Labels("run", strings.Join(r.flags(), " "))))
+
+	labels := pprof.Labels("run", strings.Join(r.flags(), " "))
+	pprof.SetGoroutineLabels(pprof.WithLabels(t.Context(), labels))
+
 	simnet.Replay(fmt.Sprint(r.seed), r.schedule, func() {
 		synctest.Test(t, func(*testing.T) {
 			h.start = time.Now()
@@ -99,23 +113,27 @@ func (r run) bubble(t *testing.T, h *history, simulate func()) {
 func (r run) report(t *testing.T, h *history, scenario string) {
 	t.Helper()
 	if *printHistory {
-		t.Logf("the history of seed %d, with hash %x:\n%s", r.seed, h.hash(), strings.Join(h.log, "\n"))
+		t.Logf("the history of seed %d, with hash %x:\n%s", r.seed, h.hash(), h.text())
 	}
 	if len(h.violations) == 0 {
 		return
 	}
+
 	lines := 300
 	if t.Failed() { // one long excerpt is enough
 		lines = 20
 	}
-	how := "To replay it:"
+	advice := "To replay it:"
 	if !simnet.Repeatable() {
-		how = "This run can't be replayed without the overlay. To search for one that can, add -schedules=100 to:"
+		advice = "This run can't be replayed without the overlay. To search for one that can, add -schedules=100 to:"
 	}
+
 	path := filepath.Join(os.TempDir(), fmt.Sprintf("locker-%s-%d-%x.log", r.test, r.seed, h.hash()))
-	assert.NoError(t, os.WriteFile(path, fmt.Appendf(nil, "%s\n%s\n\n%s\n", r.command(), scenario, strings.Join(h.log, "\n")), 0o644))
+	contents := fmt.Appendf(nil, "%s\n%s\n\n%s\n", r.command(), scenario, h.text())
+	assert.NoError(t, os.WriteFile(path, contents, 0o644))
+
 	t.Errorf("seed %d violates a guarantee:\n%s\n\n%s\n\nPreceding history:\n%s\n\nThe whole history is in %s\n%s\n\t%s",
-		r.seed, strings.Join(h.violations, "\n"), scenario, strings.Join(h.log[max(0, h.firstViolation-lines):h.firstViolation], "\n"), path, how, r.command())
+		r.seed, strings.Join(h.violations, "\n"), scenario, h.excerpt(lines), path, advice, r.command())
 }
 
 // replayed is like synctest.Test, but repeatable with the overlay, for a test that takes no seed.
@@ -132,24 +150,39 @@ func TestReplay(t *testing.T) {
 	if processes.Run(t) != nil {
 		return
 	}
+
 	tests := map[string]func(run) *history{
 		"TestSimulation": func(r run) *history { return &simulate(t, r).history },
 		"TestJobs":       func(r run) *history { return &simulateJobs(t, r).history },
 	}
 	for test, simulate := range tests {
 		for i := range *replays {
-			if !processes.Mine(i) || test == "TestJobs" && i%10 != 0 {
+			unusedSeed := test == "TestJobs" && i%10 != 0
+			if !processes.Mine(i) || unusedSeed {
 				continue
 			}
-			r := run{test, *firstSeed + i, *firstSchedule}
+
+			r := run{test: test, seed: *firstSeed + i, schedule: *firstSchedule}
 			hash := simulate(r).hash()
-			alone := exec.CommandContext(t.Context(), os.Args[0], append(r.flags(), "-test.run=^"+test+"$", "-test.v", "-history", "-part=0/1")...)
-			alone.Env = append(os.Environ(), "GOGC=50")
-			output, _ := alone.Output() // the other tests report violations
-			assert.True(t, strings.Contains(string(output), fmt.Sprintf("with hash %x:", hash)), "the history differs: %s", r.command())
-			if r.schedule++; i == 0 {
-				require.NotEqual(t, hash, simulate(r).hash(), "the schedule has no effect: %s", r.command())
+			output := r.inNewProcess(t)
+			same := strings.Contains(output, fmt.Sprintf("with hash %x:", hash))
+			assert.True(t, same, "the history differs: %s", r.command())
+
+			if i == 0 {
+				r.schedule++
+				rescheduled := simulate(r).hash()
+				require.NotEqual(t, hash, rescheduled, "the schedule has no effect: %s", r.command())
 			}
 		}
 	}
+}
+
+// inNewProcess repeats the run in a new process that collects garbage often. It returns the output,
+// which includes the history.
+func (r run) inNewProcess(t *testing.T) string {
+	args := append(r.flags(), "-test.run=^"+r.test+"$", "-test.v", "-history", "-part=0/1")
+	cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
+	cmd.Env = append(os.Environ(), "GOGC=50")
+	output, _ := cmd.Output() // the other tests report violations
+	return string(output)
 }
