@@ -2,10 +2,10 @@ package simulation
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 // A job tracks one job's keys in etcd, and its runs.
@@ -30,38 +30,30 @@ type jobRun struct {
 	panicked bool
 }
 
-// begin records the start of a run. It checks that no other run of the job is in progress with a
-// live context, and that the tick is not already complete.
-//
-// Both checks are suspended for a TTL after an operator deletes a key, because the holder may not
-// have noticed. For Schedule, the second is also skipped if the clock skew can reach a whole
-// interval.
+func (s *jobs) both() []*job { return []*job{&s.scheduled, &s.once} }
+
+// begin records and checks the start of a run.
 func (s *jobs) begin(j *job, run *jobRun) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.runs++
 	run.began = time.Now()
 	s.note("replica %s runs %s for %s", run.by, j.name, clockTime(run.tick))
-	for _, other := range j.running {
-		if other.ctx.Err() == nil && run.ctx.Err() == nil && time.Since(s.deleted) > s.ttl {
-			s.broken("replicas %s and %s ran %s at the same time", other.by, run.by, j.name)
-		}
-	}
-	if !run.tick.After(j.stored) && (j == &s.once || s.apart < s.interval) && time.Since(s.deleted) > s.ttl {
-		s.broken("replica %s ran %s for %s, but the last completed tick is %s", run.by, j.name, clockTime(run.tick), clockTime(j.stored))
-	}
+
+	s.checkRunsAlone(j, run)
+	s.checkNotRepeated(j, run)
 	j.running = append(j.running, run)
 }
 
+// end records that a run has returned or panicked.
 func (s *jobs) end(j *job, run *jobRun, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.note("replica %s has run %s for %s: finished %t, %v", run.by, j.name, clockTime(run.tick), run.finished, err)
-	for i, other := range j.running {
-		if other == run {
-			j.running = append(j.running[:i:i], j.running[i+1:]...)
-			break
-		}
+
+	if i := slices.Index(j.running, run); i >= 0 {
+		j.running = slices.Delete(j.running, i, i+1)
 	}
 	if run.finished {
 		j.done = append(j.done, run)
@@ -71,33 +63,37 @@ func (s *jobs) end(j *job, run *jobRun, err error) {
 }
 
 // committed tracks each job's lock and last completed tick, and checks every write of the tick and
-// the record. After a failed run, Schedule rewrites the previous tick unchanged, which is exempt
-// from [jobs.checkStored].
+// the record.
 func (s *jobs) committed(events []*mvccpb.Event, _ bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, j := range []*job{&s.scheduled, &s.once} {
+
+	for _, j := range s.both() {
 		for _, e := range events {
 			switch key := string(e.Kv.Key); {
-			case key == j.name && e.Type == clientv3.EventTypeDelete:
+			case key == j.name && e.Type == mvccpb.DELETE:
 				j.lock = 0
 			case key == j.name:
 				j.lock = e.Kv.ModRevision
 			case key == j.name+"/.once":
-				before := j.stored
-				j.stored, _ = time.Parse(time.RFC3339Nano, string(e.Kv.Value))
-				s.note("etcd: %s is done for %s", j.name, clockTime(j.stored))
-				if j.first.IsZero() {
-					j.first = j.stored
-				}
-				if j != &s.scheduled || j.failed != j.lock || !j.stored.Equal(before) {
-					s.checkStored(j)
-				}
+				s.storeTickLocked(j, e.Kv)
 			case key == j.name+"/.once/status":
 				s.checkRecord(j, e.Kv)
 			}
 		}
 	}
+}
+
+// storeTickLocked records and checks a write of the job's last completed tick.
+func (s *jobs) storeTickLocked(j *job, kv *mvccpb.KeyValue) {
+	previous := j.stored
+	j.stored, _ = time.Parse(time.RFC3339Nano, string(kv.Value))
+	s.note("etcd: %s is done for %s", j.name, clockTime(j.stored))
+	if j.first.IsZero() {
+		j.first = j.stored
+	}
+
+	s.checkStored(j, previous)
 }
 
 func clockTime(t time.Time) string { return t.UTC().Format("15:04:05.000") }
