@@ -3,59 +3,84 @@ package simulation
 import (
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
 )
 
-// A function is a callback that runs while a lock is held.
-type function struct {
+// A callback is a function that runs while a lock is held.
+type callback struct {
 	*user
-	name, value string
-	done        func() // stops timing the current wait or release
-	ran         bool
-	detachable  bool
-	release     time.Duration // how long the release may take
+	name, value  string
+	done         func()        // stops timing the current wait or release
+	releaseLimit time.Duration // how long the release may take
+	detachable   bool
+	ran          bool
 }
 
-func (f *function) run(ctx context.Context, token int64) error {
+// newCallback returns a callback for a call that is being timed until done is called. The name may
+// be set later, once the key is known.
+func (u *user) newCallback(name, value string, done func()) *callback {
+	return &callback{user: u, name: name, value: value, done: done, releaseLimit: timeout}
+}
+
+// run holds the lock for a while, and then starts timing its release.
+func (f *callback) run(ctx context.Context, token int64) error {
 	f.done()
 	f.ran = true
-	h := f.beginHold(f.user, f.name, f.value, token, ctx.Done(), func() error { return context.Cause(ctx) })
+
+	cause := func() error { return context.Cause(ctx) }
+	h := f.beginHold(f.name, f.value, token, ctx.Done(), cause)
 	r := locker.ReportFromContext(ctx, publicName(f.name))
 	f.keepOrYield(h, r, ctx.Done())
-	if f.detachable && f.detaches && f.rand.IntN(4) == 0 {
+
+	if f.detachable && f.detaches && oneIn(f.rand, 4) {
 		f.detach(ctx, h, r)
-		f.done = f.within("the return", f.client, f.release)
+		f.done = f.within("the return", f.client, f.releaseLimit)
 		return nil
 	}
-	f.mu.Lock()
-	f.beginRelease(h)
-	f.mu.Unlock()
-	done := f.within("the release", f.client, f.release)
-	f.done = func() {
-		done()
-		f.endRelease(h)
-	}
+	f.done = f.releaseOnReturn(f.releaseLimit, h)
 	return nil
 }
 
-// do runs a callback under a lock. what is "Do" or "Lead", and do is that method.
-func (u *user) do(what string, do func(context.Context, string, string, func(context.Context, int64) error) error) {
+// releaseOnReturn records that a callback is about to return, after which the client must release
+// its locks within the limit. The caller must call done when that has happened.
+func (u *user) releaseOnReturn(limit time.Duration, holds ...*hold) (done func()) {
+	u.mu.Lock()
+	for _, h := range holds {
+		u.beginRelease(h)
+	}
+	u.mu.Unlock()
+
+	released := u.within("the release", u.client, limit)
+	return func() {
+		released()
+		u.endRelease(holds...)
+	}
+}
+
+// A doFunc is [locker.Client.Do] or [locker.Client.Lead].
+type doFunc func(ctx context.Context, name, value string, fn func(context.Context, int64) error) error
+
+// do runs a callback under a lock. method is "Do" or "Lead", and do is that method.
+func (u *user) do(method string, do doFunc) {
 	ctx, cancel := u.patience()
 	defer cancel()
-	name, began := u.anyName(), time.Now()
-	f := &function{user: u, name: name, value: u.value(), done: u.wait(ctx, what, name), release: timeout}
-	if what == "Lead" { // Lead waits for the lock again after a loss
-		deadline, _ := ctx.Deadline()
-		f.release += time.Until(deadline)
-		u.lead(name, 1)
-		defer u.lead(name, -1)
-		defer u.mayWait(what, name)()
+	name, value := u.anyName(), u.value()
+
+	began := time.Now()
+	done := u.wait(ctx, method, name)
+	f := u.newCallback(name, value, done)
+	f.detachable = method == "Do"
+	if method == "Lead" { // Lead waits for the lock again after a loss
+		f.releaseLimit += time.Until(u.deadline)
+		u.addLeads(name, 1)
+		defer u.addLeads(name, -1)
+		returned := u.mayWait(method, name)
+		defer returned()
 	}
-	f.detachable = what == "Do"
-	err := do(ctx, name, f.value, f.run)
+
+	err := do(ctx, name, value, f.run)
 	f.done()
 	if !f.ran {
 		u.checkFailure(began, err, name)
@@ -64,57 +89,51 @@ func (u *user) do(what string, do func(context.Context, string, string, func(con
 
 // tryDo holds a lock with TryDo.
 func (u *user) tryDo() {
-	name, began := u.anyName(), time.Now()
-	f := &function{user: u, name: name, value: u.value() + impatient, done: u.within("TryDo", u.client, timeout), release: timeout, detachable: true}
-	ran, err := u.client.TryDo(context.Background(), name, f.value, f.run)
+	name, value := u.anyName(), u.value()+impatient
+
+	began := time.Now()
+	done := u.within("TryDo", u.client, timeout)
+	f := u.newCallback(name, value, done)
+	f.detachable = true
+
+	ran, err := u.client.TryDo(context.Background(), name, value, f.run)
 	f.done()
 	if !ran {
-		u.tried(name, f.value, began, ran, err)
+		u.checkTry(name, value, began, ran, err)
 	}
 }
 
-// doAll holds two or more locks with DoAll.
+// doAll holds two or three locks with DoAll, if there are that many.
 func (u *user) doAll() {
-	var names []string
-	for i := range u.names {
-		names = append(names, string(rune('a'+i)))
-	}
+	names := lockNames(u.names)
 	u.rand.Shuffle(len(names), func(i, j int) { names[i], names[j] = names[j], names[i] })
 	names = names[:min(len(names), 2+u.rand.IntN(2))]
-	u.group(names, 1)
-	defer u.group(names, -1)
-	defer u.mayWait("DoAll", names...)()
+
+	u.addDoAlls(names, 1)
+	defer u.addDoAlls(names, -1)
+	returned := u.mayWait("DoAll", names...)
+	defer returned()
+
 	ctx, cancel := u.patience()
 	defer cancel()
-	value, ran, began := u.value(), false, time.Now()
-	deadline, _ := ctx.Deadline()
-	done := u.within("DoAll", u.client, time.Until(deadline)+timeout)
+	value := u.value()
+
+	ran := false
+	began := time.Now()
+	done := u.within("DoAll", u.client, time.Until(u.deadline)+timeout)
 	err := u.client.DoAll(ctx, names, value, func(ctx context.Context, tokens []int64) error {
 		done()
 		ran = true
-		cause := func() error {
-			// Losing one lock cancels the context for all of them, which must not count as a loss
-			// of the others.
-			if ctx.Err() != nil && slices.ContainsFunc(names, func(name string) bool { return u.lock(name).takenAway(began) }) {
-				return errTakenAway
-			}
-			return context.Cause(ctx)
-		}
-		var all []*hold
+
+		cause := func() error { return u.doAllCauseLocked(ctx, names, began) }
+		var holds []*hold
 		for i, name := range names {
-			all = append(all, u.beginHold(u, name, value, tokens[i], ctx.Done(), cause))
+			h := u.beginHold(name, value, tokens[i], ctx.Done(), cause)
+			holds = append(holds, h)
 		}
 		u.keep(ctx.Done())
-		u.mu.Lock()
-		for _, h := range all {
-			u.beginRelease(h)
-		}
-		u.mu.Unlock()
-		released := u.within("the release", u.client, timeout)
-		done = func() {
-			released()
-			u.endRelease(all...)
-		}
+
+		done = u.releaseOnReturn(timeout, holds...)
 		return nil
 	})
 	done()
@@ -124,3 +143,12 @@ func (u *user) doAll() {
 }
 
 var errTakenAway = errors.New("one of several locks was taken away")
+
+// doAllCauseLocked returns why the context of a DoAll callback is done. Losing one lock cancels the
+// context for all of them, which must not count as a loss of the others.
+func (u *user) doAllCauseLocked(ctx context.Context, names []string, began time.Time) error {
+	if ctx.Err() != nil && u.anyTakenAway(names, began) {
+		return errTakenAway
+	}
+	return context.Cause(ctx)
+}

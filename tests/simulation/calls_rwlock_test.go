@@ -2,88 +2,144 @@ package simulation
 
 import (
 	"context"
-	"strings"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
 )
 
+// An rwCall is an attempt to acquire the read-write lock.
+type rwCall struct {
+	mode  string // "read" or "write"
+	value string
+	waits bool // false for a try-lock
+	began time.Time
+}
+
 // readOrWrite acquires and releases the read-write lock. One call in four is a writer.
 func (u *user) readOrWrite() {
-	l, what, value := u.client.ReadLock(rwLock), "read", u.value()
-	if u.rand.IntN(4) == 0 {
-		l, what = u.client.WriteLock(rwLock), "write"
+	lock := u.client.ReadLock(rwLock)
+	c := rwCall{mode: "read", value: u.value()}
+	if oneIn(u.rand, 4) {
+		lock = u.client.WriteLock(rwLock)
+		c.mode = "write"
 	}
-	waits := u.rand.IntN(u.client.tries) > 0
-	if !waits { // align try-locks to 100 ms boundaries, so that they race
-		time.Sleep(100*time.Millisecond - time.Since(u.start)%(100*time.Millisecond))
+
+	c.waits = !oneIn(u.rand, u.client.tries)
+	if !c.waits {
+		c.value += impatient
+		time.Sleep(u.untilNext(100 * time.Millisecond)) // align the try-locks, so that they race
 	}
-	began := time.Now()
-	if what == "read" {
+
+	c.began = time.Now()
+	if c.mode == "read" {
 		u.mu.Lock()
 		u.reading[u.client.name]++
 		u.mu.Unlock()
 	}
-	ctx, cancel := context.Background(), func() {}
+
+	ctx := context.Background()
 	var done func()
-	if waits {
+	if c.waits {
+		var cancel context.CancelFunc
 		ctx, cancel = u.patience()
-		done = u.wait(ctx, what, door)
+		defer cancel()
+		done = u.wait(ctx, c.mode, door)
 	} else {
-		value += impatient
-		done = u.within("a try to "+what, u.client, timeout)
+		done = u.within("a try to "+c.mode, u.client, timeout)
 	}
-	defer cancel()
-	if u.rand.IntN(2) == 0 {
-		f := &function{user: u, value: value, done: done, release: timeout}
-		run := func(ctx context.Context, token int64) error {
-			f.name, f.value = u.rwKey(what, value, token)
-			return f.run(ctx, token)
-		}
-		var err error
-		if waits {
-			err = l.Do(ctx, value, run)
-		} else {
-			_, err = l.TryDo(ctx, value, run)
-		}
-		f.done()
-		if !f.ran {
-			u.checkRWFailure(what, value, waits, began, err)
-		}
-		return
+
+	if oneIn(u.rand, 2) {
+		u.doRW(ctx, lock, c, done)
+	} else {
+		u.holdRW(ctx, lock, c, done)
 	}
-	acquire := l.Lock
-	if waits {
-		acquire = l.LockWait
+}
+
+// doRW holds the read-write lock with Do or TryDo. done stops timing the acquisition.
+func (u *user) doRW(ctx context.Context, lock locker.RWLock, c rwCall, done func()) {
+	f := u.newCallback("", c.value, done)
+	run := func(ctx context.Context, token int64) error {
+		f.name, f.value = u.rwKey(c, token)
+		return f.run(ctx, token)
 	}
-	r := acquire(ctx, value)
+
+	var err error
+	if c.waits {
+		err = lock.Do(ctx, c.value, run)
+	} else {
+		_, err = lock.TryDo(ctx, c.value, run)
+	}
+	f.done()
+	if !f.ran {
+		u.rwFailed(c, err)
+	}
+}
+
+// holdRW holds the read-write lock with LockWait or Lock. done stops timing the acquisition.
+func (u *user) holdRW(ctx context.Context, lock locker.RWLock, c rwCall, done func()) {
+	acquire := lock.Lock
+	if c.waits {
+		acquire = lock.LockWait
+	}
+	r := acquire(ctx, c.value)
 	done()
 	if r.Msg != locker.Success {
-		u.checkRWFailure(what, value, waits, began, r.Err)
+		u.rwFailed(c, r.Err)
 		return
 	}
-	name, value := u.rwKey(what, value, r.Token)
-	h := u.beginHold(u, name, value, r.Token, r.Done, r.Cause)
+
+	key, value := u.rwKey(c, r.Token)
+	h := u.beginHold(key, value, r.Token, r.Done, r.Cause)
 	u.keepOrYield(h, r, r.Done)
 	u.release(h, r, nil)
 }
 
 // rwKey returns the key and stored value of the reader or writer with this token. The readers in a
-// client share one key, which has the first reader's value. It locks u.mu.
-func (u *user) rwKey(what, value string, token int64) (string, string) {
-	if what == "write" {
-		return door, writes + value
+// client share one key, which has the first reader's value.
+func (u *user) rwKey(c rwCall, token int64) (key, value string) {
+	if c.mode == "write" {
+		return door, writes + c.value
 	}
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	key, last := readers, &version{} // if nothing matches, a key that etcd never had
+
+	key = readers // if nothing matches, a key that etcd never had
+	latest := &version{}
 	for name, l := range u.locks {
+		if !isReader(name) {
+			continue
+		}
 		for _, v := range l.versions {
-			// Pick the latest match, because etcd reuses revisions after a restore.
-			if strings.HasPrefix(name, readers) && v.revision == token && u.owners[v.lease] == u.client.name && v.began.After(last.began) {
-				key, last = name, v
+			matches := v.revision == token && u.ownerOf(v) == u.client.name
+			if matches && v.began.After(latest.began) { // etcd reuses revisions after a restore
+				key = name
+				latest = v
 			}
 		}
 	}
-	return key, last.value
+	return key, latest.value
+}
+
+// rwFailed records and checks a call that did not acquire the read-write lock.
+func (u *user) rwFailed(c rwCall, err error) {
+	u.mu.Lock()
+	if c.mode == "read" {
+		u.reading[u.client.name]--
+	}
+
+	u.lock(door) // from now on, the operator may pick the door
+	names := []string{door}
+	for name := range u.locks {
+		if isReader(name) {
+			names = append(names, name)
+		}
+	}
+
+	if err == nil {
+		u.checkRWRejection(c)
+	}
+	u.mu.Unlock()
+
+	u.checkFailure(c.began, err, names...)
 }

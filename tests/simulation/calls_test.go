@@ -9,39 +9,45 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// A user is a goroutine that acquires locks through a client.
+// A user is a goroutine that acquires locks through a client. Its operations, in this file and the
+// calls_*_test.go files, are called without model.mu, and lock it as needed.
 type user struct {
 	*simulation
-	client *client
-	name   string
-	rand   *rand.Rand
-	values int
-	limit  int // the slot count of the user's latest semaphore call; guarded by rules.mu
+	client    *client
+	name      string
+	rand      *rand.Rand
+	values    int // how many values the user has generated
+	slotCount int // of the user's latest semaphore call; guarded by model.mu
 
-	deadline time.Time // of the current operation; zero unless it is a blocking call
+	// deadline is that of the current operation, or zero unless it is a blocking call. Other
+	// goroutines read it only while the user is in [lockState.waiting].
+	deadline time.Time
 }
 
 // act pauses, and then performs one random operation.
 func (u *user) act() {
 	pause := upTo(u.rand, u.client.pause)
 	if u.client.together {
-		pause = u.client.pause - time.Since(u.start)%u.client.pause
+		pause = u.untilNext(u.client.pause)
 	}
 	time.Sleep(pause)
 	u.client.link.AwaitThaw()
+
 	u.deadline = time.Time{}
-	if u.deaf || u.slots > 0 && u.rand.IntN(2) == 0 {
-		u.slot()
-		return
-	}
-	if (u.rw || *everyRW) && u.rand.IntN(2) == 0 {
+	switch {
+	case u.deaf, u.slots > 0 && oneIn(u.rand, 2):
+		u.useSemaphore()
+	case (u.rw || *everyRW) && oneIn(u.rand, 2):
 		u.readOrWrite()
-		return
-	}
-	if u.detaches && u.rand.IntN(10) == 0 {
+	case u.detaches && oneIn(u.rand, 10):
 		u.useForeignToken()
-		return
+	default:
+		u.usePlainLock()
 	}
+}
+
+// usePlainLock acquires or observes a plain lock in a random way.
+func (u *user) usePlainLock() {
 	switch n := u.rand.IntN(20); {
 	case n < 12 || u.hasty || u.client.together:
 		u.hold()
@@ -55,13 +61,18 @@ func (u *user) act() {
 		u.do("Lead", u.client.Lead)
 	case n < 19:
 		u.read()
-	case u.rand.IntN(3) == 0:
+	case oneIn(u.rand, 3):
 		u.watch()
-	case u.rand.IntN(2) == 0:
+	case oneIn(u.rand, 2):
 		u.follow()
 	default:
 		u.shareQuit()
 	}
+}
+
+// untilNext returns the time until the simulation's age is next a multiple of the period.
+func (u *user) untilNext(period time.Duration) time.Duration {
+	return period - time.Since(u.start)%period
 }
 
 // value returns a value that is unique to one call.
@@ -70,11 +81,12 @@ func (u *user) value() string {
 	return fmt.Sprintf("%s.%d", u.name, u.values)
 }
 
+// anyName returns the name of the plain lock to use next.
 func (u *user) anyName() string {
 	if u.client.together {
-		return "a"
+		return lockName(0)
 	}
-	return string(rune('a' + u.rand.IntN(u.names)))
+	return lockName(u.rand.IntN(u.names))
 }
 
 // patience returns a context that limits how long a blocking call waits.
@@ -84,6 +96,7 @@ func (u *user) patience() (context.Context, context.CancelFunc) {
 		patience = upTo(u.rand, patience)
 	}
 	u.deadline = time.Now().Add(patience)
+
 	ctx, cancel := context.WithDeadline(context.Background(), u.deadline)
 	if u.client.together {
 		go u.giveUp(ctx, cancel, upTo(u.rand, patience))
@@ -108,6 +121,7 @@ func (u *user) giveUp(ctx context.Context, cancel func(), after time.Duration) {
 
 // A call is a non-blocking call that takes a context.
 type call struct {
+	method   string
 	ctx      context.Context
 	began    time.Time
 	end      func() // must be called when the call has returned
@@ -118,7 +132,8 @@ type call struct {
 // is in flight, or just as a response arrives.
 func (u *user) beginCall(parent context.Context, method string) *call {
 	ctx, cancel := context.WithCancel(parent)
-	after := upTo(u.rand, 6*(u.client.latency+time.Millisecond/2)) // up to three round trips
+	meanRoundTrip := u.client.roundTrip() + maxJitter
+	after := upTo(u.rand, 3*meanRoundTrip)
 	switch u.rand.IntN(20) {
 	case 0:
 		cancel()
@@ -127,7 +142,9 @@ func (u *user) beginCall(parent context.Context, method string) *call {
 	case 3, 4:
 		go u.giveUp(ctx, cancel, after)
 	}
-	c, done := &call{ctx: ctx, began: time.Now()}, u.within(method, u.client, timeout)
+
+	c := &call{method: method, ctx: ctx, began: time.Now()}
+	done := u.within(method, u.client, timeout)
 	c.end = func() {
 		c.canceled = ctx.Err() != nil
 		cancel()
@@ -139,9 +156,10 @@ func (u *user) beginCall(parent context.Context, method string) *call {
 // keep holds a lock for a random time, or until done is closed.
 func (u *user) keep(done <-chan struct{}) {
 	term := upTo(u.rand, u.client.term)
-	if u.rand.IntN(10) == 0 && !u.deaf {
+	if oneIn(u.rand, 10) && !u.deaf {
 		term = upTo(u.rand, 2*u.ttl)
 	}
+
 	select {
 	case <-time.After(term):
 	case <-done:
@@ -153,33 +171,36 @@ func (u *user) keep(done <-chan struct{}) {
 // and keep the lock until it signals a waiter, often for long enough that a missed signal would
 // exceed [simulation.signalLimit].
 func (u *user) keepOrYield(h *hold, r locker.Report, done <-chan struct{}) {
-	if !u.yields || u.rand.IntN(5) > 0 {
+	yields := u.yields && oneIn(u.rand, 5)
+	if !yields {
 		u.keep(done)
 		return
 	}
-	if u.rand.IntN(2) == 0 {
+	if oneIn(u.rand, 2) {
 		u.keep(done)
 	}
-	asked, contended := time.Now(), r.Contended()
+
+	asked := time.Now()
+	contended := r.Contended()
 	select {
 	case <-contended:
 	case <-done:
 	case <-time.After(upTo(u.rand, 2*u.signalLimit())):
 	}
+
 	u.checkContended(h, asked, contended)
-	if contended == nil || r.Contended() != contended {
-		u.fail("client %s: Contended of %s returned nil or two different channels", u.client.name, h.lock.name)
-	}
+	u.checkSameChannel(h, r, contended)
 	u.client.link.AwaitThaw()
 }
 
-// keepToDeadline holds a lock for up to two TTLs. It wakes up exactly at each lease deadline, to
-// check that Held turns false on time even if the client's timer has not fired yet.
+// keepToDeadline holds a lock for up to two TTLs. It wakes up exactly at each lease deadline, for
+// [user.checkHeldExpires].
 func (u *user) keepToDeadline(h *hold, r locker.Report) {
-	for end := time.Now().Add(upTo(u.rand, 2*u.ttl)); r.Held() && time.Now().Before(end); {
+	end := time.Now().Add(upTo(u.rand, 2*u.ttl))
+	for r.Held() && time.Now().Before(end) {
 		time.Sleep(min(r.Remaining(), time.Until(end)))
-		if r.Held() && r.Remaining() == 0 {
-			u.fail("client %s believes that it holds %s, but the lease's deadline has passed", u.client.name, h.lock.name)
+		ok := u.checkHeldExpires(h, r)
+		if !ok {
 			return
 		}
 	}

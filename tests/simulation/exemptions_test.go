@@ -15,62 +15,93 @@ type exemption struct{ name, reason string }
 var exemptions []*exemption
 
 func newExemption(name, reason string) *exemption {
-	exemptions = append(exemptions, &exemption{name, reason})
-	return exemptions[len(exemptions)-1]
+	e := &exemption{name, reason}
+	exemptions = append(exemptions, e)
+	return e
 }
 
 // Exemptions from the order of the queue.
 var (
-	rewrittenKey    = newExemption("rewritten key", "a client rewrites a key that it has acquired but given to no caller")
-	rejectedRelease = newExemption("rejected release", "a client rewrites a key that it couldn't release, because the password changed during its login")
-	abandonedEntry  = newExemption("abandoned entry", "a client that releases a slot skips its own entry, because its waiters have given up")
-	sharedCommit    = newExemption("shared commit", "the janitor deletes the client's leftover entry in the same group commit that detaches the lock; see TestCheckMove_Janitor")
-	restoredQueue   = newExemption("restored queue", "a request that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
-	unknownEntry    = newExemption("unknown entry", "a client takes its own entry for a leftover if it never got the response; see TestSemaphore_ReleaseSkipsOwnUnacknowledgedEntry")
+	rewrittenKey = newExemption("rewritten key",
+		"a client rewrites a key that it has acquired but given to no caller")
+	rejectedRelease = newExemption("rejected release",
+		"a client rewrites a key that it couldn't release, because the password changed during its login")
+	abandonedEntry = newExemption("abandoned entry",
+		"a client that releases a slot skips its own entry, because its waiters have given up")
+	sharedCommit = newExemption("shared commit",
+		"the janitor deletes the client's leftover entry in the same group commit that detaches the lock; see TestCheckMove_Janitor")
+	restoredQueue = newExemption("restored queue",
+		"a request that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
+	unknownEntry = newExemption("unknown entry",
+		"a client takes its own entry for a leftover if it never got the response; see TestSemaphore_ReleaseSkipsOwnUnacknowledgedEntry")
 )
 
 // Exemptions from the rules for losses and releases.
 var (
-	closedReader    = newExemption("closed reader", "a reader that Close ends leaves the key to Close; see TestRWLock_CloseEndsLastReader")
-	restoredOwnKey  = newExemption("restored own key", "a holder can't tell an older key of its client, which a restore brought back, from its own")
-	unseenElection  = newExemption("unseen election", "a deposed etcd leader acknowledges keepalives to no effect, and no client can tell while its successor is frozen")
-	resentRelease   = newExemption("resent release", "a release that may have been resent can't tell an external write from the effect of its other copy")
-	unnoticedReader = newExemption("unnoticed by a reader", "only the last reader releases the key, and the others may take a third of the TTL to notice that it is gone")
+	closedReader = newExemption("closed reader",
+		"a reader that Close ends leaves the key to Close; see TestRWLock_CloseEndsLastReader")
+	restoredOwnKey = newExemption("restored own key",
+		"a holder can't tell an older key of its client, which a restore brought back, from its own")
+	unseenElection = newExemption("unseen election",
+		"a deposed etcd leader acknowledges keepalives to no effect, and no client can tell while its successor is frozen")
+	resentRelease = newExemption("resent release",
+		"a release that may have been resent can't tell an external write from the effect of its other copy")
+	unnoticedReader = newExemption("unnoticed by a reader",
+		"only the last reader releases the key, and the others may take a third of the TTL to notice that it is gone")
 )
 
 // Exemptions from the time limits for free, idle and abandoned locks.
 var (
-	heldByDoAll    = newExemption("held by DoAll", "DoAll holds locks, and loses them, without the model knowing")
-	smallerWaiter  = newExemption("waiter in the way", "a DoAll call or a waiter with a lower slot count has only just stopped blocking the lock")
-	unnoticedLoss  = newExemption("unnoticed loss", "a client's goroutines wait for its holder, who hasn't noticed an external write yet")
-	slotsInTurn    = newExemption("slots in turn", "waiters acquire free slots one at a time")
-	deafJanitor    = newExemption("deaf janitor", "only the janitor finds the leftover of a try-lock, and it backs off after lost responses")
-	restoredWaiter = newExemption("restored waiter", "a client that hasn't noticed a restore keeps the lease of a waiter in the backup alive, and only its next sweep finds the key")
-	lateAfterClose = newExemption("late after Close", "a request that is stuck on a frozen member can create a key after Close")
+	heldByDoAll = newExemption("held by DoAll",
+		"DoAll holds locks, and loses them, without the model knowing")
+	smallerWaiter = newExemption("waiter in the way",
+		"a DoAll call or a waiter with a lower slot count has only just stopped blocking the lock")
+	unnoticedLoss = newExemption("unnoticed loss",
+		"a client's goroutines wait for its holder, who hasn't noticed an external write yet")
+	slotsInTurn = newExemption("slots in turn",
+		"waiters acquire free slots one at a time")
+	deafJanitor = newExemption("deaf janitor",
+		"only the janitor finds the leftover of a try-lock, and it backs off after lost responses")
+	restoredWaiter = newExemption("restored waiter",
+		"a client that hasn't noticed a restore keeps the lease of a waiter in the backup alive, and only its next sweep finds the key")
+	lateAfterClose = newExemption("late after Close",
+		"a request that is stuck on a frozen member can create a key after Close")
 )
 
 // Exemptions from the rules for errors and rejections.
 var (
-	overloaded       = newExemption("overloaded", "etcd may reject every attempt of a call as overloaded")
-	laggingMember    = newExemption("lagging member", "every attempt of a call may go to a lagging member")
-	beforeFirstProbe = newExemption("before the first probe", "a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
-	delayedResponse  = newExemption("delayed response", "a delayed goroutine may not have seen etcd's response when its context is done")
-	delayedNotice    = newExemption("delayed notice", "the goroutine that tells a holder of an expired lease may be delayed twice, by up to 5 ms")
-	keyTakenAway     = newExemption("key taken away", "an external writer removed the key during the call, or just after a handoff before it")
-	deletedDoor      = newExemption("deleted door", "a writer that is checking for readers blocks its client's other writers, even if an external writer has removed its key")
-	shortWait        = newExemption("short wait", "a wait of up to eight round trips may end before the call has found the lock held")
-	callersInTurn    = newExemption("callers in turn", "a client's callers of a semaphore take turns even if slots are free")
-	rewrittenCaller  = newExemption("rewritten caller", "a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
-	chainOfRejection = newExemption("chain of rejections", "a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
+	overloaded = newExemption("overloaded",
+		"etcd may reject every attempt of a call as overloaded")
+	laggingMember = newExemption("lagging member",
+		"every attempt of a call may go to a lagging member")
+	beforeFirstProbe = newExemption("before the first probe",
+		"a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
+	delayedResponse = newExemption("delayed response",
+		"a delayed goroutine may not have seen etcd's response when its context is done")
+	delayedNotice = newExemption("delayed notice",
+		"the goroutine that tells a holder of an expired lease may be delayed twice, by up to 5 ms")
+	keyTakenAway = newExemption("key taken away",
+		"an external writer removed the key during the call, or just after a handoff before it")
+	deletedDoor = newExemption("deleted door",
+		"a writer that is checking for readers blocks its client's other writers, even if an external writer has removed its key")
+	shortWait = newExemption("short wait",
+		"a wait of up to eight round trips may end before the call has found the lock held")
+	callersInTurn = newExemption("callers in turn",
+		"a client's callers of a semaphore take turns even if slots are free")
+	rewrittenCaller = newExemption("rewritten caller",
+		"a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
+	chainOfRejection = newExemption("chain of rejections",
+		"a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
 )
 
-// unless reports whether a rule still applies, given whether an exemption does. Call it only once
-// the rule is known to be violated, so that the count shows whether the exemption is needed.
-func (s *simulation) unless(e *exemption, applies bool) bool {
+// exempt reports whether an exemption applies, and counts it if so. Call it only once the rule is
+// known to be violated, so that the count shows whether the exemption is needed. If several apply,
+// the one that the rule tries first gets the count.
+func (s *simulation) exempt(e *exemption, applies bool) bool {
 	if applies {
 		s.exempted[e]++
 	}
-	return !applies
+	return applies
 }
 
 // A tally counts the uses of the exemptions in many runs.
@@ -87,7 +118,8 @@ func (all tally) add(r run, exempted map[*exemption]int) {
 		if u.runs == 0 {
 			u.first = r
 		}
-		u.times, u.runs = u.times+n, u.runs+1
+		u.times += n
+		u.runs++
 		all[e] = u
 	}
 }

@@ -4,6 +4,8 @@ import (
 	"flag"
 	"math"
 	"time"
+
+	"github.com/PumpkinSeed/locker/internal/simnet"
 )
 
 var (
@@ -38,6 +40,47 @@ type habits struct {
 	merges     bool // the clients merge every group commit, as they otherwise do only under heavy load
 }
 
+// chooseHabits returns the habits for the network's seed.
+func chooseHabits(net *simnet.Network) habits {
+	r := net.Rand("habits")
+	h := habits{
+		clients: 2 + r.IntN(4),
+		ttl:     pick(r, 2*time.Second, 3*time.Second, 5*time.Second),
+		names:   1 + r.IntN(5),
+		login:   oneIn(r, 8) || *everyLogin,
+		restore: oneIn(r, 4),
+		gentle:  oneIn(r, 4),
+		hasty:   oneIn(r, 5),
+		busy:    pick(r, 0, 0, 4),
+	}
+	if h.hasty {
+		h.names = 1
+	}
+	h.lagging = !h.gentle && oneIn(net.Rand("lagging"), 4)
+
+	r = net.Rand("semaphore")
+	if oneIn(r, 2) {
+		h.slots = 1 + r.IntN(4)
+		h.deaf = oneIn(r, 3) && !*everyLogin
+	}
+	if h.deaf { // lost responses are the only fault
+		h.slots = 1 + r.IntN(2)
+		h.login = false
+		h.restore = false
+		h.gentle = false
+		h.lagging = false
+		h.hasty = false
+		h.busy = 0
+	}
+
+	h.rw = !h.hasty && !h.deaf && oneIn(net.Rand("rw"), 3)
+	h.detaches = !h.deaf && (oneIn(net.Rand("detaches"), 2) || *everyDetach)
+	h.yields = oneIn(net.Rand("yields"), 3) || *everyDetach
+	h.duplicates = pick(net.Rand("duplicates"), 0, 30)
+	h.merges = oneIn(net.Rand("merges"), 4)
+	return h
+}
+
 // traits describe how a client uses locks.
 type traits struct {
 	users    int           // the number of goroutines
@@ -52,29 +95,66 @@ type traits struct {
 
 // traitsOf returns the random traits of client i.
 func (s *simulation) traitsOf(i int) traits {
-	if s.net.Rand("alike").IntN(2) == 0 && !s.hasty { // all clients have the same traits
+	const never = math.MaxInt
+
+	if oneIn(s.net.Rand("alike"), 2) && !s.hasty { // all clients have the same traits
 		i = 0
 	}
 	r := s.net.Rand("traits", i)
-	if s.hasty {
-		t := traits{users: 4, tries: math.MaxInt, steady: true, pause: 10 * time.Millisecond, patience: 20 * time.Second, term: 20 * time.Millisecond}
+
+	switch {
+	case s.hasty:
+		t := traits{
+			users:    4,
+			tries:    never,
+			steady:   true,
+			pause:    10 * time.Millisecond,
+			patience: 20 * time.Second,
+			term:     20 * time.Millisecond,
+		}
 		if i == 0 { // this client may give up waiting before a response can arrive
 			t.latency = pick(r, 5*time.Millisecond, 30*time.Millisecond)
-			t.patience, t.term = t.latency*time.Duration(4+r.IntN(40)), time.Millisecond
+			t.patience = t.latency * time.Duration(4+r.IntN(40))
+			t.term = time.Millisecond
 		}
 		return t
-	}
-	// Some users wait for a slot while others in the same client try to get one without waiting.
-	if s.deaf {
-		return traits{users: 4, tries: 2, steady: true, together: true, latency: pick(r, 0, 5*time.Millisecond), pause: 500 * time.Millisecond, patience: 20 * time.Second, term: 20 * time.Millisecond}
-	}
-	if r.IntN(6) == 0 { // some users give up just as another one releases the lock
-		return traits{users: 4, tries: math.MaxInt, steady: true, together: true, latency: 30 * time.Millisecond, pause: 4 * time.Second, patience: 400 * time.Millisecond, term: 50 * time.Millisecond}
-	}
-	return traits{
-		users: 1 + r.IntN(4), tries: 1 + r.IntN(4), steady: r.IntN(2) == 0, latency: pick(r, 0, 0, 0, 5*time.Millisecond, 30*time.Millisecond),
-		pause:    pick(r, 50*time.Millisecond, 500*time.Millisecond, 5*time.Second),
-		patience: pick(r, 50*time.Millisecond, 2*time.Second, 20*time.Second),
-		term:     pick(r, 2*time.Millisecond, 50*time.Millisecond, time.Second),
+
+	case s.deaf:
+		// Some users wait for a slot while others in the same client try to get one without
+		// waiting.
+		return traits{
+			users:    4,
+			tries:    2,
+			steady:   true,
+			together: true,
+			latency:  pick(r, 0, 5*time.Millisecond),
+			pause:    500 * time.Millisecond,
+			patience: 20 * time.Second,
+			term:     20 * time.Millisecond,
+		}
+
+	case oneIn(r, 6):
+		// Some users give up just as another one releases the lock.
+		return traits{
+			users:    4,
+			tries:    never,
+			steady:   true,
+			together: true,
+			latency:  30 * time.Millisecond,
+			pause:    4 * time.Second,
+			patience: 400 * time.Millisecond,
+			term:     50 * time.Millisecond,
+		}
+
+	default:
+		return traits{
+			users:    1 + r.IntN(4),
+			tries:    1 + r.IntN(4),
+			steady:   oneIn(r, 2),
+			latency:  pick(r, 0, 0, 0, 5*time.Millisecond, 30*time.Millisecond),
+			pause:    pick(r, 50*time.Millisecond, 500*time.Millisecond, 5*time.Second),
+			patience: pick(r, 50*time.Millisecond, 2*time.Second, 20*time.Second),
+			term:     pick(r, 2*time.Millisecond, 50*time.Millisecond, time.Second),
+		}
 	}
 }

@@ -32,19 +32,38 @@ type detachment struct {
 // called reports whether a client has called Extend or Release with the token of the detached lock
 // that uses this lease.
 func (s *simulation) called(client, method string, lease int64) bool {
-	return slices.ContainsFunc(s.detached[lease], func(t lockToken) bool { return s.tokenCalls[tokenCall{client, method, t}] })
+	return slices.ContainsFunc(s.detached[lease], func(t lockToken) bool {
+		return s.tokenCalls[tokenCall{client, method, t}]
+	})
 }
 
-// promise records that a call has promised a detached lock until the given time. It also checks the
-// lease's expiry in etcd, because a later Extend or Release would usually hide a false promise. It
-// locks s.mu.
+// classifyToken returns whether a token has belonged to a "detached" or an "attached" lock at any
+// time since then, or is "stale". In the first case, it also returns the detached version.
+func (s *simulation) classifyToken(t lockToken, then time.Time) (kind string, detached *version) {
+	kind = "stale"
+	for _, v := range slices.Backward(s.lock(t.name).versions) {
+		if v.revision != t.token || !v.lasted(then) {
+			continue
+		}
+		if v.isDetached() {
+			return "detached", v
+		}
+		kind = "attached"
+	}
+	return kind, nil
+}
+
+// promise records that a call has promised a detached lock until the given time. began is when the
+// call began. promise locks s.mu.
 func (s *simulation) promise(l *lockState, v *version, began, until time.Time) {
-	expiry, exists := s.cluster.LeaseExpiry(v.lease)
+	expiry, leaseExists := s.cluster.LeaseExpiry(v.lease)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if exists && v.ended.IsZero() && s.restoredAt.Before(began) && expiry.Before(until) {
-		s.broken("the lease of %s with token %d expires %v earlier than promised", l.name, v.revision, until.Sub(expiry))
+	if leaseExists {
+		s.checkLeaseExpiry(l, v, began, until, expiry)
 	}
+
 	if until.After(v.until) {
 		v.until = until
 	}

@@ -1,10 +1,8 @@
 package simulation
 
 import (
-	"context"
 	"errors"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
@@ -13,87 +11,96 @@ import (
 // A hold is a period during which a client believes that it holds a lock.
 type hold struct {
 	*version
-	lock   *lockState
-	client string
-	from   time.Time
-	to     time.Time // zero while the client still believes that it holds the lock
-	lost   bool      // the hold ended with ErrLost
-	ctx    bool      // the callback's context is done, but the lock is held until it returns
+	lock      *lockState
+	client    string
+	from      time.Time
+	to        time.Time // zero while the client still believes that it holds the lock
+	joined    bool      // a reader shares the key that an earlier reader in its client acquired
+	lost      bool      // the hold ended with ErrLost
+	returning bool      // the callback's context is done, but the lock is held until it returns
 
 	releasing bool      // a user is about to release the lock, and the client may still hold it
 	released  time.Time // when the call that released the lock returned
 }
 
-// beginHold records that u acquired a lock. done is closed when the client learns that it no longer
-// holds the lock, and cause returns the reason. beginHold locks s.mu.
-//
-// It checks that:
-//   - etcd stored this value at the token's revision.
-//   - The token is higher than all earlier ones, and no one else holds the lock. Readers in one
-//     client may share a key and its token, and a version that an external writer removed is
-//     excused.
-//   - Once the simulation has settled, the caller learned of the acquisition promptly. This does
-//     not apply to a reader that joins an existing key. A writer's time counts only from when the
-//     last reader left. A client that has lost the lock must notice that before it can hold the
-//     lock again, so its time counts from when it noticed.
-func (s *simulation) beginHold(u *user, name, value string, token int64, done <-chan struct{}, cause func() error) *hold {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	l := s.lock(name)
-	if strings.HasPrefix(name, readers) {
-		s.reading[u.client.name]--
+// active reports whether the client still believes that it holds the lock.
+func (h *hold) active() bool { return h.to.IsZero() }
+
+// beginHold records that u acquired a lock, and applies the rules for an acquisition. done is
+// closed when the client learns that it no longer holds the lock, and cause returns the reason.
+// beginHold locks u.mu.
+func (u *user) beginHold(name, value string, token int64, done <-chan struct{}, cause func() error) *hold {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	l := u.lock(name)
+	if isReader(name) {
+		u.reading[u.client.name]--
 	}
-	s.note("client %s holds %s as %s with token %d", u.client.name, name, value, token)
-	v := l.version(value, token)
-	if v == nil {
-		s.broken("client %s holds %s as %s with token %d, but etcd never stored that", u.client.name, name, value, token)
+	u.note("client %s holds %s as %s with token %d", u.client.name, name, value, token)
+
+	v := u.checkCommitted(l, value, token)
+	if v == nil { // let the user continue with a hold that is already over
 		return &hold{version: &version{excused: true, ended: time.Now()}, lock: l, to: time.Now()}
 	}
-	h := &hold{version: v, lock: l, client: u.client.name, from: time.Now()}
-	sharesKey := strings.HasPrefix(name, readers) && v.hold != nil && v.hold.client == h.client
-	v.hold, v.holds = h, append(v.holds, h)
-	if (token < l.token || token == l.token && !sharesKey) && !h.excused {
-		s.broken("client %s holds %s with token %d, but token %d was already issued", h.client, name, token, l.token)
+	h := &hold{
+		version: v,
+		lock:    l,
+		client:  u.client.name,
+		from:    time.Now(),
+		joined:  isReader(name) && v.claimed() && v.hold.client == u.client.name,
 	}
-	for _, other := range l.holds {
-		if !other.excused && !h.excused && !(sharesKey && other.version == v) {
-			s.broken("clients %s and %s both hold %s, with tokens %d and %d", other.client, h.client, name, other.revision, token)
-		}
-	}
-	s.checkRWExclusion(h)
-	if idle := time.Since(l.idle); len(l.holds) == 0 && idle > maxIdle {
-		s.checkIdle(l, idle)
-	}
-	// A waiter that misses its handoff needs a round trip each to start a watch, try another slot,
-	// wait for a lane and read the slots. The event and the delays under -delays take two more.
-	most := max(300*time.Millisecond, 6*2*u.client.latency) + s.slack()
-	took := min(time.Since(h.began), s.noReadersFor(l), time.Since(l.lost[h.client]))
-	if took > most && s.settled() && l.now == h.version && !sharesKey && s.unless(heldByDoAll, l.grouped > 0) {
-		s.broken("client %s took %v to learn that it holds %s", h.client, took, name)
-	}
-	if l.last != h.client {
-		s.handoffs++
-	}
-	l.last, l.holds = h.client, append(l.holds, h)
-	if !h.excused {
-		l.token = token
-	}
+	v.hold = h
+	v.holds = append(v.holds, h)
+
+	// These rules compare h with the earlier holders, so it must not be among them yet.
+	u.checkToken(h)
+	u.checkExclusion(h)
+	u.checkRWExclusion(h)
+	u.checkRWToken(h)
+	u.checkIdle(l)
+	u.checkAcquiredPromptly(h)
+	u.addHolder(h)
+
+	// The lock may be gone by the time that the caller gets it.
 	if err := cause(); err != nil {
-		s.end(h, err)
+		u.endHold(h, err)
 	}
-	s.checkWarned(h.version)
+	u.checkWarned(v)
+
 	go func() {
 		<-done
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.end(h, cause())
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		u.endHold(h, cause())
 	}()
 	return h
 }
 
+// addHolder adds h to the holders of its lock, and records its fencing token.
+func (s *simulation) addHolder(h *hold) {
+	l := h.lock
+	if l.lastHolder != h.client {
+		s.handoffs++
+	}
+	l.lastHolder = h.client
+	l.holds = append(l.holds, h)
+
+	if h.excused {
+		return // its token may be out of order
+	}
+	l.token = h.revision
+	switch {
+	case isReader(l.name):
+		s.readerToken = max(s.readerToken, h.revision)
+	case l.name == door:
+		s.writerToken = h.revision
+	}
+}
+
 // beginRelease ends h because its user is about to release the lock.
 func (s *simulation) beginRelease(h *hold) {
-	s.end(h, locker.ErrReleased)
+	s.endHold(h, locker.ErrReleased)
 	h.releasing = true
 }
 
@@ -102,39 +109,47 @@ func (s *simulation) endRelease(holds ...*hold) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, h := range holds {
-		h.releasing, h.released = false, time.Now()
+		h.releasing = false
+		h.released = time.Now()
 	}
 }
 
-// end records that the client no longer believes in h. Once the simulation has settled, losing a
-// lock is a violation unless an external writer removed its key. If h has already ended because its
+// endHold records that the client no longer believes in h. If h has already ended because its
 // callback's context was done, a second call records that the callback has returned.
-func (s *simulation) end(h *hold, cause error) {
-	if !h.to.IsZero() {
-		if h.ctx { // the callback is returning
-			h.ctx, h.to, h.lock.idle = false, time.Now(), time.Now()
-			h.lock.returning--
-		}
+func (s *simulation) endHold(h *hold, cause error) {
+	l := h.lock
+	if h.returning {
+		h.returning = false
+		h.to = time.Now()
+		l.returning--
+		l.idleSince = time.Now()
 		return
 	}
-	h.to, h.lost = time.Now(), errors.Is(cause, locker.ErrLost)
-	if h.ctx = !h.lost && (errors.Is(cause, context.DeadlineExceeded) || errors.Is(cause, context.Canceled)); h.ctx {
-		h.lock.returning++
+	if !h.active() {
+		return
 	}
-	s.note("client %s no longer holds %s: %v", h.client, h.lock.name, cause)
-	h.lock.holds = slices.DeleteFunc(h.lock.holds, func(o *hold) bool { return o == h })
+
+	s.note("client %s no longer holds %s: %v", h.client, l.name, cause)
+	h.to = time.Now()
+	l.holds = slices.DeleteFunc(l.holds, func(other *hold) bool { return other == h })
+	l.idleSince = time.Now()
+
+	// Other readers may still hold the same version.
 	h.version.hold = h
 	for _, other := range h.version.holds {
-		if other.to.IsZero() {
+		if other.active() {
 			h.version.hold = other
 		}
 	}
-	h.lock.idle = time.Now()
-	if h.lost {
-		h.lock.lost[h.client] = time.Now()
-	}
-	if h.lost && s.settled() && !h.excused {
-		s.broken("client %s lost %s although no fault explains it: %v", h.client, h.lock.name, cause)
+
+	switch {
+	case errors.Is(cause, locker.ErrLost):
+		h.lost = true
+		l.lostAt[h.client] = time.Now()
+		s.checkLossExplained(h, cause)
+	case isContextErr(cause):
+		h.returning = true
+		l.returning++
 	}
 }
 
@@ -143,7 +158,12 @@ func (s *simulation) end(h *hold, cause error) {
 func (l *lockState) heldBy(client string, then time.Time) bool {
 	return slices.ContainsFunc(l.versions, func(v *version) bool {
 		h := v.hold
-		return h != nil && h.client == client && (h.to.IsZero() || !h.to.Before(then) || h.ctx || h.releasing || !h.released.Before(then))
+		if h == nil || h.client != client {
+			return false
+		}
+		wasHolding := reaches(h.to, then) || h.returning
+		wasReleasing := h.releasing || !h.released.Before(then)
+		return wasHolding || wasReleasing
 	})
 }
 
@@ -152,6 +172,6 @@ func (l *lockState) heldBy(client string, then time.Time) bool {
 // waiting until the holder notices.
 func (l *lockState) lossUnnoticed() bool {
 	return slices.ContainsFunc(l.versions, func(v *version) bool {
-		return v.excused && v.hold != nil && (v.hold.to.IsZero() || !v.hold.to.Before(l.since))
+		return v.excused && v.claimed() && reaches(v.hold.to, l.changedAt)
 	})
 }

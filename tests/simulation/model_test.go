@@ -10,58 +10,74 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/simnet"
 )
 
-// rules models the keys in etcd and the locks that clients believe they hold, and records a
-// violation when the two break a guarantee.
+// A model tracks the keys in etcd, and the locks that clients believe they hold. It applies the
+// rules as it changes.
 //
 // Safety rules, such as mutual exclusion, apply throughout a run. Most rules about timing and
 // errors apply only once the simulation has settled; see [simulation.settled]. Faults that continue
-// in the calm extend the time limits by the [simulation.slack]. The cases in which a rule doesn't
-// apply are listed in exemptions_test.go.
+// in the calm extend the time limits by the [simulation.slack].
 //
-// In the simulation, a method that checks or updates this state requires mu to be held, unless its
-// comment says that it locks mu.
-type rules struct {
-	mu          sync.Mutex // guards the fields below, the history, and every lockState, version and hold
-	locks       map[string]*lockState
-	owners      map[int64]string      // the client that requested each lease
-	leases      map[string]int64      // the lease of each existing key
-	overwrites  map[int64][]overwrite // the key versions that each revision deleted or replaced
-	acked       map[int64]bool        // revisions of writes whose response reached the client
-	revision    int64                 // the latest revision
-	writer      int64                 // the highest token of any writer of the read-write lock
-	reader      int64                 // the highest token of any reader
-	restoredAt  time.Time             // when a backup was last restored
-	revived     map[string]bool       // the values of the queue entries that restores have brought back
-	misledUntil time.Time             // how long clients may rely on keepalives that a deposed leader acknowledged
-	rotatedAt   time.Time             // when the password was last changed
-	calmAt      time.Time             // when the storm ended; zero until then
-	external    bool                  // commits now come from an external writer, not a client
-	rejections  []rejection           // read-write try-locks for checkRejections to examine
-	reading     map[string]int        // read-lock calls in progress, by client
-	inspections int                   // how often inspect has found the simulation settled
-	handoffs    int64
+// Every rule, and every other method that reads or updates the model, requires mu to be held,
+// unless its comment says that it locks mu.
+type model struct {
+	mu sync.Mutex // guards the fields below, the history, and every lockState, version and hold
 
+	// The contents of etcd.
+	locks      map[string]*lockState
+	owners     map[int64]string      // the client that requested each lease
+	leases     map[string]int64      // the lease of each existing key
+	overwrites map[int64][]overwrite // the key versions that each revision deleted or replaced
+	acked      map[int64]bool        // revisions of writes whose response reached the client
+	revision   int64                 // the latest revision
+
+	// The faults so far.
+	calmAt      time.Time       // when the storm ended; zero until then
+	external    bool            // commits now come from an external writer, not a client
+	restoredAt  time.Time       // when a backup was last restored
+	revived     map[string]bool // the values of the queue entries that restores have brought back
+	misledUntil time.Time       // how long clients may rely on a deposed leader's keepalive responses
+	rotatedAt   time.Time       // when the password was last changed
+
+	// The read-write lock.
+	writerToken int64          // the highest token of any writer
+	readerToken int64          // the highest token of any reader
+	rejections  []rejection    // try-locks for checkRejections to examine
+	reading     map[string]int // read-lock calls in progress, by client
+
+	// Detached locks.
 	detachments map[acquisition]*detachment // Detach calls so far
 	detached    map[int64][]lockToken       // tokens by detached lease; several only after a restore
 	tokenCalls  map[tokenCall]bool          // Extend and Release calls so far
 	releases    map[lockToken]int           // the number of Release calls that may have taken effect
-	outcomes    map[string]int              // how often each call had each outcome
-	exempted    map[*exemption]int          // how often each exemption has prevented a violation
+
+	// What the run has covered.
+	inspections int                // how often inspect has found the simulation settled
+	handoffs    int64              // how often a lock has gone to a different client
+	outcomes    map[string]int     // how often each call had each outcome
+	exempted    map[*exemption]int // how often each exemption has prevented a violation
 }
 
-func newRules() rules {
-	return rules{
-		locks: map[string]*lockState{}, revived: map[string]bool{}, owners: map[int64]string{}, leases: map[string]int64{},
-		overwrites: map[int64][]overwrite{}, acked: map[int64]bool{}, reading: map[string]int{},
-		detachments: map[acquisition]*detachment{}, detached: map[int64][]lockToken{}, tokenCalls: map[tokenCall]bool{},
-		releases: map[lockToken]int{}, outcomes: map[string]int{}, exempted: map[*exemption]int{},
+func newModel() model {
+	return model{
+		locks:       map[string]*lockState{},
+		owners:      map[int64]string{},
+		leases:      map[string]int64{},
+		overwrites:  map[int64][]overwrite{},
+		acked:       map[int64]bool{},
+		revived:     map[string]bool{},
+		reading:     map[string]int{},
+		detachments: map[acquisition]*detachment{},
+		detached:    map[int64][]lockToken{},
+		tokenCalls:  map[tokenCall]bool{},
+		releases:    map[lockToken]int{},
+		outcomes:    map[string]int{},
+		exempted:    map[*exemption]int{},
 	}
 }
 
@@ -79,7 +95,9 @@ func (s *simulation) externally(what string, do func()) {
 	s.note("operator: %s", what)
 	s.external = true
 	s.mu.Unlock()
+
 	do()
+
 	s.mu.Lock()
 	s.external = false
 	s.mu.Unlock()
@@ -106,82 +124,109 @@ func (s *simulation) committed(events []*mvccpb.Event, leaseEnded bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.net.Committed(events)
-	var put []*lockState
+
+	var written []*lockState
 	for _, e := range events {
-		key, kv, deleted := string(e.Kv.Key), e.Kv, e.Type == clientv3.EventTypeDelete
-		if lease, existed := s.leases[key]; existed {
-			s.overwrites[kv.ModRevision] = append(s.overwrites[kv.ModRevision], overwrite{key, lease})
-		}
-		s.revision, s.leases[key] = kv.ModRevision, kv.Lease
-		if deleted {
-			delete(s.leases, key)
-		}
-		name, place, queued := strings.Cut(key, queueInfix)
+		s.recordKey(e)
+
+		name, leaseID, isEntry := strings.Cut(string(e.Kv.Key), queueInfix)
 		l := s.lock(name)
+		deleted := e.Type == mvccpb.DELETE
 		switch {
-		case queued:
-			s.requeue(l, place, kv, deleted)
+		case isEntry && deleted:
+			s.dequeue(l, leaseOf(leaseID), e.Kv)
+		case isEntry:
+			s.enqueue(l, leaseOf(leaseID), e.Kv)
 		case deleted:
-			s.note("etcd: %s is free at revision %d (lease expired or revoked: %t)", name, kv.ModRevision, leaseEnded)
+			s.note("etcd: %s is free at revision %d (lease expired or revoked: %t)", name, e.Kv.ModRevision, leaseEnded)
 			s.replace(l, nil)
 		default:
-			s.note("etcd: %s is held by %s at revision %d", name, kv.Value, kv.ModRevision)
-			s.replace(l, &version{value: string(kv.Value), revision: kv.ModRevision, lease: kv.Lease, began: time.Now(), previous: l.now})
-			put = append(put, l)
+			s.note("etcd: %s is held by %s at revision %d", name, e.Kv.Value, e.Kv.ModRevision)
+			s.replace(l, newVersion(e.Kv, l.current))
+			written = append(written, l)
 		}
 	}
-	for _, l := range put {
-		switch {
-		case l.now.isDetached():
+
+	// These rules need the queues as the whole commit has left them.
+	for _, l := range written {
+		switch v := l.current; {
+		case v.isDetached():
+			s.detached[v.lease] = append(s.detached[v.lease], lockToken{l.name, v.revision})
 			s.checkMove(l, events)
-		case l.now.previous.isDetached():
-			s.checkHandoff(l)
+		case v.previous.isDetached():
+			s.checkDetachedHandoff(l)
 		default:
+			s.checkHandoff(l)
 			s.checkOrder(l)
 		}
+	}
+}
+
+// recordKey records the lease that an event gives its key, and the version that it overwrites.
+func (s *simulation) recordKey(e *mvccpb.Event) {
+	key := string(e.Kv.Key)
+	s.revision = e.Kv.ModRevision
+	if lease, existed := s.leases[key]; existed {
+		s.overwrites[s.revision] = append(s.overwrites[s.revision], overwrite{key, lease})
+	}
+
+	s.leases[key] = e.Kv.Lease
+	if e.Type == mvccpb.DELETE {
+		delete(s.leases, key)
 	}
 }
 
 // replace makes next the current version of a lock, and checks how the previous version or the free
 // period ended. next is nil if the key was deleted.
 func (s *simulation) replace(l *lockState, next *version) {
-	if v := l.now; v != nil {
-		v.ended, v.next, v.excused = time.Now(), next, s.external
+	if v := l.current; v != nil {
+		v.ended = time.Now()
+		v.next = next
+		v.excused = s.external
 		s.checkWarned(v)
 		if v.isDetached() {
-			l.idle = time.Now()
+			l.idleSince = time.Now()
 			s.checkPromise(l, v)
 		}
 	} else {
 		s.checkFree(l, grace)
 	}
+
 	if next != nil {
-		l.versions, l.values = append(l.versions, next), append(l.values, next.value)
+		l.versions = append(l.versions, next)
+		l.values = append(l.values, next.value)
 	} else {
 		l.values = append(l.values, "")
 	}
-	l.now, l.since = next, time.Now()
+	l.current = next
+	l.changedAt = time.Now()
 }
 
 // recordAcks is a grpc.UnaryClientInterceptor that records the writes whose response reaches the
 // client. It locks s.mu.
-func (s *simulation) recordAcks(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+func (s *simulation) recordAcks(ctx context.Context, method string, req, reply any,
+	cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	err := invoke(ctx, method, req, reply, cc, opts...)
-	if resp, ok := reply.(*pb.TxnResponse); ok && err == nil && wrote(resp) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.acked[resp.Header.Revision] = true
-		if simnet.IsMerged(req.(*pb.TxnRequest)) {
-			s.outcomes["merged transactions"]++
-		}
+	resp, isTxn := reply.(*pb.TxnResponse)
+	if err != nil || !isTxn || !wrote(resp) {
+		return err
 	}
-	return err
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.acked[resp.Header.Revision] = true
+	if simnet.IsMerged(req.(*pb.TxnRequest)) {
+		s.outcomes["merged transactions"]++
+	}
+	return nil
 }
 
 // wrote reports whether a transaction changed any key.
 func wrote(resp *pb.TxnResponse) bool {
 	return slices.ContainsFunc(resp.GetResponses(), func(op *pb.ResponseOp) bool {
-		return op.GetResponsePut() != nil || op.GetResponseDeleteRange().GetDeleted() > 0 || wrote(op.GetResponseTxn())
+		put := op.GetResponsePut() != nil
+		deleted := op.GetResponseDeleteRange().GetDeleted() > 0
+		return put || deleted || wrote(op.GetResponseTxn())
 	})
 }
 
@@ -192,16 +237,21 @@ func (s *simulation) forget() {
 	defer s.mu.Unlock()
 	s.restoredAt = time.Now()
 	s.note("operator: restores a backup")
-	s.leases, s.overwrites = map[string]int64{}, map[int64][]overwrite{}
+
+	s.leases = map[string]int64{}
+	s.overwrites = map[int64][]overwrite{}
 	clear(s.acked)
-	s.writer, s.reader = 0, 0
+	s.writerToken = 0
+	s.readerToken = 0
+
 	s.external = true
 	for _, l := range s.locks {
 		s.replace(l, nil)
 		for lease := range l.queue {
 			l.endEntry(lease)
 		}
-		l.token, l.queue = 0, map[int64]int64{}
+		l.token = 0
+		l.queue = map[int64]int64{}
 	}
 	s.external = false
 }
@@ -210,20 +260,29 @@ func (s *simulation) forget() {
 func (s *simulation) restored(kvs []*mvccpb.KeyValue) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, kv := range kvs {
 		s.leases[string(kv.Key)] = kv.Lease
-		name, id, queued := strings.Cut(string(kv.Key), queueInfix)
-		if queued {
+
+		name, leaseID, isEntry := strings.Cut(string(kv.Key), queueInfix)
+		l := s.lock(name)
+		if isEntry {
 			s.revived[string(kv.Value)] = true
-			s.lock(name).queue[leaseOf(id)] = kv.CreateRevision
-			s.lock(name).putEntry(leaseOf(id), kv.Value)
+			l.queue[leaseOf(leaseID)] = kv.CreateRevision
+			l.putEntry(leaseOf(leaseID), kv.Value)
 			s.note("etcd: client %s waits for %s again, as %s", s.owners[kv.Lease], name, kv.Value)
-		} else if s.lock(name).now == nil {
+		} else if l.current == nil {
 			s.note("etcd: %s is held by %s again, since revision %d", name, kv.Value, kv.ModRevision)
-			s.replace(s.lock(name), &version{value: string(kv.Value), revision: kv.ModRevision, lease: kv.Lease, began: time.Now()})
+			s.replace(l, newVersion(kv, nil))
 		}
 	}
 }
+
+// restoredAfter reports whether a backup was restored after the given time.
+func (s *simulation) restoredAfter(then time.Time) bool { return s.restoredAt.After(then) }
+
+// restoredSince reports whether a backup was restored at or after the given time.
+func (s *simulation) restoredSince(then time.Time) bool { return !s.restoredAt.Before(then) }
 
 // count records the outcome of a call, so that a run shows which paths it has covered.
 func (s *simulation) count(method string, err error) {
@@ -237,8 +296,12 @@ func (s *simulation) count(method string, err error) {
 		outcome = "ErrClosed"
 	case errors.Is(err, locker.ErrNoAnswer):
 		outcome = "ErrNoAnswer"
-	case errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+	case isContextErr(err):
 		outcome = "canceled"
 	}
 	s.outcomes[method+": "+outcome]++
+}
+
+func isContextErr(err error) bool {
+	return errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
 }

@@ -26,25 +26,27 @@ func (s *simulation) queueOf(l *lockState) *lockState {
 	return l
 }
 
-// requeue records a change to a queue entry. id is the waiter's lease ID in hex.
-func (s *simulation) requeue(l *lockState, id string, kv *mvccpb.KeyValue, deleted bool) {
-	lease := leaseOf(id)
-	l.queued = time.Now()
-	if !deleted {
-		l.putEntry(lease, kv.Value)
-	}
-	switch {
-	case deleted:
-		l.endEntry(lease)
-		l.left[lease] = place{entered: l.queue[lease], removed: kv.ModRevision}
-		delete(l.queue, lease)
-		s.note("etcd: client %s leaves the queue for %s", s.owners[lease], l.name)
-	case l.queue[lease] == 0:
-		l.queue[lease] = kv.CreateRevision
-		s.note("etcd: client %s waits for %s as %s", s.owners[lease], l.name, kv.Value)
-	default:
+// enqueue records that etcd has created or replaced the queue entry of a lease.
+func (s *simulation) enqueue(l *lockState, lease int64, kv *mvccpb.KeyValue) {
+	l.queuedAt = time.Now()
+	l.putEntry(lease, kv.Value)
+
+	if l.queue[lease] != 0 {
 		s.note("etcd: client %s keeps waiting for %s, now as %s", s.owners[lease], l.name, kv.Value)
+		return
 	}
+	l.queue[lease] = kv.CreateRevision
+	s.note("etcd: client %s waits for %s as %s", s.owners[lease], l.name, kv.Value)
+}
+
+// dequeue records that etcd has deleted the queue entry of a lease.
+func (s *simulation) dequeue(l *lockState, lease int64, kv *mvccpb.KeyValue) {
+	l.queuedAt = time.Now()
+	l.endEntry(lease)
+
+	l.left[lease] = place{entered: l.queue[lease], removed: kv.ModRevision}
+	delete(l.queue, lease)
+	s.note("etcd: client %s leaves the queue for %s", s.owners[lease], l.name)
 }
 
 // putEntry records that the entry of a lease was created or replaced.
@@ -65,37 +67,51 @@ func (l *lockState) endEntry(lease int64) {
 	}
 }
 
+// dequeuedFor reports whether the commit that wrote v also deleted the queue entry of v's lease.
+func (l *lockState) dequeuedFor(v *version) bool { return l.left[v.lease].removed == v.revision }
+
+// hadQueue reports whether anyone was queued at any time since then.
+func (l *lockState) hadQueue(then time.Time) bool {
+	return len(l.queue) > 0 || !l.queuedAt.Before(then)
+}
+
 // A wait is a blocking call for a lock, a slot or the door.
 type wait struct {
-	user   *user
-	method string
-	limit  int       // the number of slots, if the call waits for one
-	ended  time.Time // zero until the call stops waiting
+	user      *user
+	method    string
+	slotCount int       // the number of slots, if the call waits for one
+	ended     time.Time // zero until the call stops waiting
 }
 
 // wait records the start of a call that waits for a lock until its context is done. The caller must
 // call done when it gets the lock or the call returns. Both lock u.mu.
-func (u *user) wait(ctx context.Context, what, name string) (done func()) {
+func (u *user) wait(ctx context.Context, method, name string) (done func()) {
 	deadline, _ := ctx.Deadline()
-	returned := u.within(what, u.client, time.Until(deadline))
+	returned := u.within(method, u.client, time.Until(deadline))
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.lock(name).waiting[u] = time.Now()
-	w := u.beginWait(what, name)
+	l := u.lock(name)
+	l.waiting[u] = time.Now()
+	w := u.beginWait(method, name)
+
 	return func() {
 		returned()
 		u.endWaits(w)
+
 		u.mu.Lock()
 		defer u.mu.Unlock()
-		delete(u.lock(name).waiting, u)
-		// This call may have caused try-locks to be rejected even before it had a queue entry.
-		if name == slotQueue {
-			u.lock(name).queued = time.Now()
+		delete(l.waiting, u)
+		if name != slotQueue {
+			return
 		}
-		// With its lower slot count, this call may have kept the waiters behind it from the higher
-		// slots.
-		if name == slotQueue && u.limit < u.slots {
-			u.lock(name).parted = time.Now()
+
+		// This call may have caused try-locks to be rejected even before it had a queue entry.
+		l.queuedAt = time.Now()
+
+		// With a lower slot count, it may have kept the waiters behind it from the higher slots.
+		if u.slotCount < u.slots {
+			l.blockedAt = time.Now()
 		}
 	}
 }
@@ -112,9 +128,10 @@ func (u *user) mayWait(method string, names ...string) (returned func()) {
 	return func() { u.endWaits(waits...) }
 }
 
-// beginWait records a blocking call. u.mu must be held.
+// beginWait records a blocking call.
 func (u *user) beginWait(method, name string) *wait {
-	w, l := &wait{user: u, method: method, limit: u.limit}, u.lock(name)
+	w := &wait{user: u, method: method, slotCount: u.slotCount}
+	l := u.lock(name)
 	l.waits = append(l.waits, w)
 	return w
 }
@@ -128,20 +145,21 @@ func (u *user) endWaits(waits ...*wait) {
 	}
 }
 
-// lead adds n to the number of running Lead calls for a lock.
-func (u *user) lead(name string, n int) {
+// addLeads adds n to the number of running Lead calls for a lock. It locks u.mu.
+func (u *user) addLeads(name string, n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	u.lock(name).leading += n
+	u.lock(name).leads += n
 }
 
-// group adds n to the number of running DoAll calls for each lock.
-func (u *user) group(names []string, n int) {
+// addDoAlls adds n to the number of running DoAll calls for each lock. It locks u.mu.
+func (u *user) addDoAlls(names []string, n int) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, name := range names {
-		u.lock(name).grouped += n
-		u.lock(name).parted = time.Now()
+		l := u.lock(name)
+		l.doAlls += n
+		l.blockedAt = time.Now()
 	}
 }
 
@@ -150,7 +168,7 @@ func (u *user) group(names []string, n int) {
 func (s *simulation) waitersFor(l *lockState) map[*user]time.Time {
 	q := s.queueOf(l)
 	for u := range q.waiting {
-		if isSlot(l.name) && slotName(u.limit) <= l.name { // there are fewer than ten slots
+		if isSlot(l.name) && !slotBelow(l.name, u.slotCount) {
 			return nil
 		}
 	}
@@ -162,8 +180,7 @@ func (s *simulation) waitersFor(l *lockState) map[*user]time.Time {
 // entry.
 func (l *lockState) awaitedBy(client string, then, until time.Time) bool {
 	for u, since := range l.waiting {
-		expired := !u.deadline.IsZero() && u.deadline.Before(until)
-		if u.client.name == client && since.Before(then) && u.client.closing.IsZero() && !expired {
+		if u.client.name == client && u.client.open() && since.Before(then) && reaches(u.deadline, until) {
 			return true
 		}
 	}

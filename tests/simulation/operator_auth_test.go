@@ -32,7 +32,8 @@ func (o *operator) password(context.Context) (string, error) {
 
 // logIn returns a context that carries an auth token for the operator's request.
 func (o *operator) logIn(ctx context.Context, m *memetcd.Member) context.Context {
-	resp, err := m.Authenticate(ctx, &pb.AuthenticateRequest{Name: userName, Password: o.cluster.Password(userName)})
+	password := o.cluster.Password(userName)
+	resp, err := m.Authenticate(ctx, &pb.AuthenticateRequest{Name: userName, Password: password})
 	if err != nil { // authentication is disabled, or the etcd leader is unresponsive
 		return ctx
 	}
@@ -41,7 +42,9 @@ func (o *operator) logIn(ctx context.Context, m *memetcd.Member) context.Context
 
 // enableAuth enables authentication. Until then, the clients have no auth token.
 func (o *operator) enableAuth(*rand.Rand, time.Duration) {
-	o.request("enables authentication", func(ctx context.Context, m *memetcd.Member) { m.AuthEnable(ctx, &pb.AuthEnableRequest{}) })
+	o.request("enables authentication", func(ctx context.Context, m *memetcd.Member) {
+		m.AuthEnable(ctx, &pb.AuthEnableRequest{})
+	})
 }
 
 // expireTokens invalidates all auth tokens, which forces the clients to log in again.
@@ -53,7 +56,9 @@ func (o *operator) changePassword(r *rand.Rand, _ time.Duration) {
 	o.mu.Lock()
 	o.rotatedAt = time.Now()
 	o.mu.Unlock()
+
 	o.request("changes the password", func(ctx context.Context, m *memetcd.Member) {
-		m.UserChangePassword(ctx, &pb.AuthUserChangePasswordRequest{Name: userName, Password: fmt.Sprint("secret ", r.Uint64())})
+		password := fmt.Sprint("secret ", r.Uint64())
+		m.UserChangePassword(ctx, &pb.AuthUserChangePasswordRequest{Name: userName, Password: password})
 	})
 }

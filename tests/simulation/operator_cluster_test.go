@@ -10,46 +10,59 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
+// leaderIndex returns the index of the etcd leader among the members.
+func (o *operator) leaderIndex() int { return int(o.cluster.Leader().ID) - 1 }
+
 // pauseMember pauses a random member for d.
 func (o *operator) pauseMember(r *rand.Rand, d time.Duration) {
-	if i := r.IntN(members); o.net.Pause(i) {
-		time.Sleep(d)
-		o.net.Resume(i, 0)
+	i := r.IntN(members)
+	wasRunning := o.net.Pause(i)
+	if !wasRunning {
+		return
 	}
+
+	time.Sleep(d)
+	o.net.Resume(i, 0)
 }
 
 // pauseLeader pauses the etcd leader for d, and elects a new one after at most a second. When the
 // deposed leader resumes, it briefly believes that it still leads, and may revoke leases that have
 // been renewed. That is a documented limitation, so those revocations count as external writes.
 func (o *operator) pauseLeader(_ *rand.Rand, d time.Duration) {
-	i := int(o.cluster.Leader().ID) - 1
-	if !o.net.Pause(i) {
+	const unaware = time.Second // until the deposed leader learns of its successor
+
+	leader := o.leaderIndex()
+	wasRunning := o.net.Pause(leader)
+	if !wasRunning {
 		return
 	}
 	o.notice("the leader is frozen for %v", d)
+
 	election := min(d, time.Second)
 	time.Sleep(election)
 	o.cluster.ElectLeader()
-	o.cluster.ProlongLeases(time.Second) // covers the keepalives that the deposed leader accepts
+	o.cluster.ProlongLeases(unaware) // covers the keepalives that the deposed leader accepts
 	time.Sleep(d - election)
-	const unaware = time.Second // until the deposed leader learns of its successor
-	if o.net.Paused(int(o.cluster.Leader().ID) - 1) {
+
+	if successor := o.leaderIndex(); o.net.Paused(successor) { // see unseenElection
 		o.mu.Lock()
 		o.misledUntil = time.Now().Add(unaware + o.ttl)
 		o.mu.Unlock()
 	}
-	o.externally("the former leader resumes", func() { o.net.Resume(i, unaware) })
+	o.externally("the former leader resumes", func() { o.net.Resume(leader, unaware) })
 }
 
 // replaceLeader pauses the etcd leader for d, and elects a new one once outage has elapsed.
 func (o *operator) replaceLeader(outage, d time.Duration) {
-	i := int(o.cluster.Leader().ID) - 1
-	o.net.Pause(i)
+	leader := o.leaderIndex()
+	o.net.Pause(leader)
 	o.notice("the leader is frozen in the calm")
+
 	time.Sleep(outage)
 	o.cluster.ElectLeader()
+
 	time.Sleep(d - outage)
-	o.net.Resume(i, 0)
+	o.net.Resume(leader, 0)
 }
 
 // lag stops a random member from applying commits for d.
@@ -62,10 +75,12 @@ func (o *operator) lag(r *rand.Rand, d time.Duration) {
 
 // lagRepeatedly makes one random member lag at a time, until end.
 func (o *operator) lagRepeatedly(end time.Time) {
-	for r := o.net.Rand("lag"); time.Now().Before(end); {
+	r := o.net.Rand("lag")
+	for time.Now().Before(end) {
 		o.notice("a member lags behind in the calm")
-		o.lag(r, min(upTo(r, 2*o.ttl), time.Until(end)))
-		time.Sleep(min(upTo(r, time.Second), time.Until(end)))
+		d := min(upTo(r, 2*o.ttl), time.Until(end))
+		o.lag(r, d)
+		sleepUpTo(r, time.Second, end)
 	}
 }
 
@@ -74,6 +89,7 @@ func (o *operator) compact(*rand.Rand, time.Duration) {
 	o.mu.Lock()
 	revision := o.revision
 	o.mu.Unlock()
+
 	o.request("compacts the history", func(ctx context.Context, m *memetcd.Member) {
 		m.Compact(ctx, &pb.CompactionRequest{Revision: revision})
 	})
@@ -89,27 +105,31 @@ func (o *operator) backUp(*rand.Rand, time.Duration) {
 
 // restoreBackup stops the cluster for d, and restarts it from the latest backup. r is nil in the
 // calm.
-//
-// During the storm, the restored cluster may get a new ID, which makes clients reject requests for
-// a TTL. Only seeds with authentication do this, because only their recovery time allows for it.
 func (o *operator) restoreBackup(r *rand.Rand, d time.Duration) {
 	var paused []int
 	for i := range members {
-		if o.net.Pause(i) {
+		wasRunning := o.net.Pause(i)
+		if wasRunning {
 			paused = append(paused, i)
 		}
 	}
 	time.Sleep(d)
+
 	o.forget()
 	o.mu.Lock()
 	backup := o.backup
 	o.mu.Unlock()
-	if backup.NewID = 0; r != nil && o.login {
+
+	// During the storm, the restored cluster may get a new ID, which makes clients reject requests
+	// for a TTL. Only the recovery time of seeds with authentication allows for that.
+	backup.NewID = 0
+	if r != nil && o.login {
 		backup.NewID = uint64(r.IntN(3))
 	}
 	o.cluster.Restore(backup)
 	resp := o.readAll()
 	o.restored(resp.GetKvs())
+
 	for _, i := range paused {
 		o.net.Resume(i, 0)
 	}

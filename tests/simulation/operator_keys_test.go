@@ -5,7 +5,6 @@ import (
 	"maps"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -14,42 +13,41 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-// lockNames returns the names of all locks and slots, and the keys of the read-write lock. o.mu
-// must be held.
-func (o *operator) lockNames() (names []string) {
+// targetsLocked returns the names of all locks and slots, and the keys of the read-write lock.
+func (o *operator) targetsLocked() []string {
+	var rwKeys []string
 	for name, l := range o.locks {
-		if name == door || strings.HasPrefix(name, readers) && l.now != nil {
-			names = append(names, name)
+		currentReader := isReader(name) && l.current != nil
+		if name == door || currentReader {
+			rwKeys = append(rwKeys, name)
 		}
 	}
-	slices.Sort(names)
-	for i := range o.slots {
-		names = append(names, slotName(i))
-	}
-	for i := range o.names {
-		names = append(names, string(rune('a'+i)))
-	}
-	return names
+	slices.Sort(rwKeys)
+
+	return slices.Concat(rwKeys, slotNames(o.slots), lockNames(o.names))
 }
 
 // heldLock returns the name of a held lock, or the last of the names if none is held.
-func (o *operator) heldLock() (name string) {
+func (o *operator) heldLock() string {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for _, name = range o.lockNames() {
+
+	names := o.targetsLocked()
+	for _, name := range names {
 		if len(o.lock(name).holds) > 0 {
-			break
+			return name
 		}
 	}
-	return name
+	return names[len(names)-1]
 }
 
 // anyLock returns the name and lease of a random lock. The lease is 0 if the lock is free.
 func (o *operator) anyLock(r *rand.Rand) (name string, lease int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	name = pick(r, o.lockNames()...)
-	if v := o.lock(name).now; v != nil {
+
+	name = pick(r, o.targetsLocked()...)
+	if v := o.lock(name).current; v != nil {
 		lease = v.lease
 	}
 	return name, lease
@@ -58,13 +56,12 @@ func (o *operator) anyLock(r *rand.Rand) (name string, lease int64) {
 // interfere tampers with a random lock in one of the ways that locker's documentation describes: it
 // deletes the key, revokes its lease, or overwrites it and deletes it after d.
 func (o *operator) interfere(r *rand.Rand, d time.Duration) {
-	switch name, lease := o.anyLock(r); {
-	case lease == 0 || r.IntN(3) == 0:
+	name, lease := o.anyLock(r)
+	switch {
+	case lease == 0 || oneIn(r, 3):
 		o.delete(name)
-	case r.IntN(2) == 0:
-		o.request("revokes the lease of "+name, func(ctx context.Context, m *memetcd.Member) {
-			m.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease})
-		})
+	case oneIn(r, 2):
+		o.revoke("the lease of "+name, lease)
 	default:
 		o.request("replaces "+name, func(ctx context.Context, m *memetcd.Member) {
 			m.Put(ctx, &pb.PutRequest{Key: []byte(name), Value: []byte("operator")})
@@ -85,9 +82,17 @@ func (o *operator) deleteInCalm(name string) {
 	o.mu.Lock()
 	undoing := o.toUndo(o.lock(name)) != nil
 	o.mu.Unlock()
+
 	if !undoing {
 		o.delete(name)
 	}
+}
+
+// revoke revokes a lease. The description is for the history.
+func (o *operator) revoke(description string, lease int64) {
+	o.request("revokes "+description, func(ctx context.Context, m *memetcd.Member) {
+		m.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease})
+	})
 }
 
 // revokeDetached revokes the detached leases that remain at the end of a simulation. Unlike other
@@ -99,17 +104,17 @@ func (o *operator) revokeDetached() {
 	}
 	leases := slices.Sorted(maps.Keys(o.owners))
 	o.mu.Unlock()
+
 	for _, lease := range leases {
 		if _, exists := o.cluster.LeaseExpiry(lease); !exists || !keys.IsDetached(lease) {
 			continue
 		}
+
 		o.mu.Lock()
 		if len(o.detached[lease]) == 0 {
 			o.outcomes["Detach: left a lease that never had a key"]++
 		}
 		o.mu.Unlock()
-		o.request("revokes a detached lease", func(ctx context.Context, m *memetcd.Member) {
-			m.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease})
-		})
+		o.revoke("a detached lease", lease)
 	}
 }

@@ -11,6 +11,7 @@ const (
 	minSettled = 6500 * time.Millisecond
 )
 
+// stormy reports whether the storm is still going on. It locks s.mu.
 func (s *simulation) stormy() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -47,15 +48,15 @@ func (s *simulation) recoveryTime() time.Duration {
 	if s.deaf { // these seeds lose responses, but never delay a message
 		return time.Second
 	}
+
 	d := s.ttl + 3500*time.Millisecond
 	if s.gentle { // the calm begins with an outage and an etcd leader election
 		d += s.ttl / 2
 	}
-	if s.restore && s.gentle {
+	if s.restore && s.gentle { // that election extends the restored leases
 		d += s.ttl + 2*time.Second
 	}
-	// Clients take up to a TTL plus 7 s to find out that they must log in again.
-	if s.restore && s.login {
+	if s.restore && s.login { // clients take this long to find out that they must log in again
 		d += s.ttl + 7*time.Second
 	}
 	return d
@@ -63,9 +64,10 @@ func (s *simulation) recoveryTime() time.Duration {
 
 // slack returns the extra time that timing rules allow for the faults that continue in the calm.
 func (s *simulation) slack() time.Duration {
-	if s.gentle {
+	if s.gentle { // etcd has no leader for up to half the TTL
 		return s.ttl/2 + time.Second
 	}
+
 	var d time.Duration
 	if s.lagging { // an idle client takes up to 4 s to notice that its watches are lagging
 		d += 4 * time.Second

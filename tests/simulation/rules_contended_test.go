@@ -6,98 +6,151 @@ import (
 	"strings"
 	"time"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // signalLimit is how long Contended may take to signal a waiter in the calm.
 func (s *simulation) signalLimit() time.Duration { return 2*grace + s.slack() }
 
-// checkContended checks the channel that Contended returned at the time asked. If it is closed,
-// another caller must have waited. If it is open, no conflicting caller may have waited for longer
-// than [simulation.signalLimit] since the simulation settled. An open channel is excused if the
-// lock is no longer held, or if either client is closing. It locks u.mu.
+// checkSameChannel checks that Contended returns a channel for an acquired lock, and that later
+// calls return the same one. It locks u.mu.
+func (u *user) checkSameChannel(h *hold, r locker.Report, contended <-chan struct{}) {
+	if contended == nil || r.Contended() != contended {
+		u.fail("client %s: Contended of %s returned nil or two different channels", u.client.name, h.lock.name)
+	}
+}
+
+// checkContended applies the rules for the channel that Contended returned at the time asked. It
+// locks u.mu.
 func (u *user) checkContended(h *hold, asked time.Time, contended <-chan struct{}) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	kind := kindOf(h.lock.name)
 	if syncutil.Closed(contended) {
 		u.note("client %s: Contended of %s is closed after %v", u.client.name, h.lock.name, time.Since(asked))
 		u.outcomes["Contended, "+kind+": closed"]++
-		if !u.hadWaiter(h) {
-			u.broken("client %s: Contended of the %s %s with token %d is closed, but no one else waited", u.client.name, kind, h.lock.name, h.revision)
-		}
+		u.checkNoFalseSignal(h)
+	} else {
+		u.outcomes["Contended, "+kind+": open"]++
+		u.checkNoMissedSignal(h, asked)
+	}
+}
+
+// checkNoFalseSignal checks that Contended is closed only if another caller has waited for the
+// lock.
+func (u *user) checkNoFalseSignal(h *hold) {
+	if !u.hadWaiter(h) {
+		u.broken("client %s: Contended of the %s %s with token %d is closed, but no one else waited",
+			u.client.name, kindOf(h.lock.name), h.lock.name, h.revision)
+	}
+}
+
+// checkNoMissedSignal checks that Contended is closed once another caller is waiting for the lock:
+// while it is open, no rival may wait for longer than [simulation.signalLimit] in a settled
+// simulation.
+func (u *user) checkNoMissedSignal(h *hold, asked time.Time) {
+	stillHeld := h.active() && h.exists() && u.client.open()
+	if !stillHeld {
 		return
 	}
-	u.outcomes["Contended, "+kind+": open"]++
-	if !h.to.IsZero() || !h.ended.IsZero() || !u.client.closing.IsZero() {
-		return
-	}
-	q, waiters := u.rivalsOf(h), u.waitersFor(h.lock)
-	if kind == "reader" {
+
+	q := u.rivalsOf(h)
+	waiters := u.waitersFor(h.lock)
+	if isReader(h.lock.name) {
 		waiters = q.waiting
 	}
-	stuck := false
-	for _, l := range u.locks {
-		stuck = stuck || u.queueOf(l) == q && l.lossUnnoticed()
-	}
+	behindStaleHolder := u.anyLossUnnoticed(q)
+
 	for _, w := range q.waits {
-		since, waiting := waiters[w.user]
-		if !waiting || !w.ended.IsZero() || !w.wants(h) || !w.user.client.closing.IsZero() {
+		since, isWaiter := waiters[w.user]
+		stillWaiting := isWaiter && w.ended.IsZero() && w.user.client.open()
+		if !stillWaiting || !w.wants(h) {
 			continue
 		}
 		missed := min(time.Since(since), time.Since(asked), u.settledFor())
-		if missed > u.signalLimit() && u.unless(unnoticedLoss, stuck) && u.unless(smallerWaiter, time.Since(q.parted) <= u.signalLimit()) {
-			u.broken("client %s: Contended of the %s %s is open, but user %s has waited for %v", u.client.name, kind, h.lock.name, w.user.name, missed)
+		if missed <= u.signalLimit() {
+			continue
+		}
+
+		if u.exempt(unnoticedLoss, behindStaleHolder) {
+			continue
+		}
+
+		justUnblocked := time.Since(q.blockedAt) <= u.signalLimit()
+		if u.exempt(smallerWaiter, justUnblocked) {
+			continue
+		}
+
+		u.broken("client %s: Contended of the %s %s is open, but user %s has waited for %v",
+			u.client.name, kindOf(h.lock.name), h.lock.name, w.user.name, missed)
+	}
+}
+
+// anyLossUnnoticed reports whether [lockState.lossUnnoticed] is true of any lock whose queue is q.
+func (s *simulation) anyLossUnnoticed(q *lockState) bool {
+	for _, l := range s.locks {
+		if s.queueOf(l) == q && l.lossUnnoticed() {
+			return true
 		}
 	}
+	return false
 }
 
 // rivalsOf returns the state that tracks the callers who wait for h.
 func (s *simulation) rivalsOf(h *hold) *lockState {
-	if kindOf(h.lock.name) == "reader" {
+	if isReader(h.lock.name) {
 		return s.lock(door)
 	}
 	return s.queueOf(h.lock)
 }
 
-// hadWaiter reports whether another caller has waited for h since its key was written. A queue
-// entry also counts, even if its caller has given up or crashed, unless it is the entry of h's own
-// call under h's lease. Under a lease that the client has lost, it looks like anyone else's.
+// hadWaiter reports whether another caller has waited for h since its key was written.
 func (u *user) hadWaiter(h *hold) bool {
 	q := u.rivalsOf(h)
-	if slices.ContainsFunc(q.waits, func(w *wait) bool {
-		return w.user != u && w.wants(h) && (w.ended.IsZero() || !w.ended.Before(h.began))
-	}) {
+	isRival := func(w *wait) bool { return w.user != u && w.wants(h) && reaches(w.ended, h.began) }
+	if slices.ContainsFunc(q.waits, isRival) {
 		return true
 	}
-	if kindOf(h.lock.name) == "reader" {
-		// A try-lock that races with a reader holds the door until it notices the reader, who can't
-		// tell it from a waiting writer. An operator's value also counts as a writer.
+
+	// A try-lock that races with a reader holds the door until it notices the reader, who can't
+	// tell it from a waiting writer. An operator's value also counts as a writer.
+	if isReader(h.lock.name) {
 		return slices.ContainsFunc(q.versions, func(v *version) bool {
-			return (strings.HasPrefix(v.value, writes) || v.lease == 0) && v.lasted(h.began)
+			looksLikeWriter := strings.HasPrefix(v.value, writes) || v.byOperator()
+			return looksLikeWriter && v.lasted(h.began)
 		})
 	}
+
+	// A queue entry counts even if its caller has given up or crashed. So does the entry of h's own
+	// call under a lease that the client has lost, because it looks like anyone else's.
 	return slices.ContainsFunc(q.entries, func(e *entry) bool {
-		own := e.lease == h.lease && (e.value == h.value || strings.HasSuffix(e.value, " "+h.value))
-		return !own && e.fits(h) && (e.ended.IsZero() || !e.ended.Before(h.began))
+		sameCall := e.value == h.value || strings.HasSuffix(e.value, " "+h.value)
+		own := sameCall && e.lease == h.lease
+		return !own && e.fits(h) && reaches(e.ended, h.began)
 	})
 }
 
 // wants reports whether w is a kind of call that signals the holder of h.
 func (w *wait) wants(h *hold) bool {
-	switch kindOf(h.lock.name) {
-	case "reader":
+	switch name := h.lock.name; {
+	case isReader(name):
 		return w.method == "write"
-	case "slot":
-		return slotName(w.limit) > h.lock.name // there are fewer than ten slots
+	case isSlot(name):
+		return slotBelow(name, w.slotCount)
 	}
 	return true
 }
 
-// fits reports whether the waiter could use the lock or slot of h. The value of a semaphore's entry
-// begins with the waiter's slot count.
+// fits reports whether the waiter could use the lock or slot of h.
 func (e *entry) fits(h *hold) bool {
-	slots, _, _ := strings.Cut(e.value, " ")
-	limit, _ := strconv.Atoi(slots)
-	return !isSlot(h.lock.name) || slotName(limit) > h.lock.name
+	if !isSlot(h.lock.name) {
+		return true
+	}
+
+	// The value of a semaphore's entry begins with the waiter's slot count.
+	prefix, _, _ := strings.Cut(e.value, " ")
+	slotCount, _ := strconv.Atoi(prefix)
+	return slotBelow(h.lock.name, slotCount)
 }

@@ -3,61 +3,183 @@ package simulation
 import (
 	"context"
 	"errors"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
 )
 
-// inexcusable reports whether a call had no reason to fail with err in a settled simulation.
-func (s *simulation) inexcusable(err error) bool {
-	timedOut := errors.Is(err, locker.ErrNoAnswer)
-	return s.settled() && s.unless(laggingMember, s.lagging && timedOut) && s.unless(overloaded, s.busy > 0 && timedOut)
+// mayFail reports whether faults can explain why a call failed with err. Until the simulation has
+// settled, they explain any error. It counts exemptions, so rule out the other reasons first.
+func (s *simulation) mayFail(err error) bool {
+	if !s.settled() {
+		return true
+	}
+
+	noAnswer := errors.Is(err, locker.ErrNoAnswer)
+	timedOutOnLag := noAnswer && s.lagging
+	if s.exempt(laggingMember, timedOutOnLag) {
+		return true
+	}
+
+	timedOutOnOverload := noAnswer && s.busy > 0
+	return s.exempt(overloaded, timedOutOnOverload)
 }
 
-// checkFailure checks that an acquisition failed only because the client was closed, the call's
-// context is done, or the lock was held. It applies once the simulation has settled. A wait that
-// times out while etcd is reliable must also be a [locker.LockDenied]. checkFailure locks u.mu.
+// A failure is an acquisition that returned an error.
+type failure struct {
+	names     []string // the keys that the call could have acquired
+	err       error
+	began     time.Time
+	waited    time.Duration
+	takenAway bool // an external writer removed one of the keys during the call, or just before
+}
+
+func (f failure) denied() bool   { return errors.As(f.err, new(locker.LockDenied)) }
+func (f failure) canceled() bool { return errors.Is(f.err, context.Canceled) }
+func (f failure) expired() bool  { return errors.Is(f.err, context.DeadlineExceeded) }
+func (f failure) noAnswer() bool { return errors.Is(f.err, locker.ErrNoAnswer) }
+func (f failure) locks() string  { return strings.Join(f.names, ", ") }
+
+// checkFailure applies the rules for a failed acquisition, unless err is nil. It locks u.mu.
 func (u *user) checkFailure(began time.Time, err error, names ...string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if err == nil {
 		return
 	}
-	took, timedOut := time.Since(began), errors.Is(err, locker.ErrNoAnswer)
-	if !u.deadline.IsZero() { // the rest of the time went into leaving the queue
-		took = min(took, u.deadline.Sub(began))
+
+	justBefore := began.Add(-time.Second) // the lock may have been handed off before the call
+	f := failure{
+		names:     names,
+		err:       err,
+		began:     began,
+		waited:    time.Since(began),
+		takenAway: u.anyTakenAway(names, justBefore),
 	}
-	u.note("client %s fails to acquire %s after waiting %v: %v", u.client.name, strings.Join(names, ", "), took, err)
-	denied, expired := errors.As(err, new(locker.LockDenied)), errors.Is(err, context.DeadlineExceeded)
-	recent := began.Add(-time.Second) // the lock may have been handed off just before the call
-	takenAway := slices.ContainsFunc(names, func(name string) bool { return u.lock(name).takenAway(recent) })
-	roundTrip := 2 * (u.client.latency + time.Millisecond) // simnet adds up to a millisecond
-	switch {
-	case errors.Is(err, locker.ErrClosed):
-	case !denied && !errors.Is(err, context.Canceled) && (!expired || timedOut) && u.inexcusable(err) &&
-		u.unless(beforeFirstProbe, !u.reliable() && timedOut && took < max(4*roundTrip, 25*time.Millisecond)+roundTrip) &&
-		u.unless(keyTakenAway, takenAway) &&
-		u.unless(delayedResponse, delayed && timedOut && took < timeout):
-		u.broken("client %s failed to acquire %s although etcd is responding: %v", u.client.name, strings.Join(names, ", "), err)
-	case expired && u.reliable() && u.settledFor() >= time.Since(began):
-		u.outcomes["timeouts while etcd is reliable"]++
-		// A reader's attempt, which may follow that of another reader, takes eight round trips.
-		short := func(turns int) bool { return took <= time.Duration(8*turns)*2*u.client.latency+20*time.Millisecond }
-		if (!denied || timedOut) && u.unless(shortWait, short(1)) && u.unless(keyTakenAway, takenAway) &&
-			u.unless(delayedResponse, delayed) && u.unless(callersInTurn, isSlot(names[0]) && short(u.client.users)) {
-			u.broken("client %s waited %v for %s, and blames etcd although it is responding: %v", u.client.name, took, strings.Join(names, ", "), err)
-		}
+	if !u.deadline.IsZero() { // the rest of the time went into leaving the queue
+		f.waited = min(f.waited, u.deadline.Sub(began))
+	}
+	u.note("client %s fails to acquire %s after waiting %v: %v", u.client.name, f.locks(), f.waited, err)
+
+	if errors.Is(err, locker.ErrClosed) {
+		return // Close interrupts every call
+	}
+	explained := u.checkFailureExplained(f)
+	if explained {
+		u.checkTimeoutBlamesHolder(f)
 	}
 }
 
-// checkError checks that a call failed only because it was canceled or its client was closed. It
-// applies once the simulation has settled.
-func (u *user) checkError(c *call, method, name string, err error) {
-	canceled := c.canceled && (errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded))
-	closed := !u.client.closing.IsZero() && errors.Is(err, locker.ErrClosed)
-	if err != nil && !canceled && !closed && u.inexcusable(err) {
-		u.broken("client %s: %s of %s failed although etcd is responding: %v", u.client.name, method, name, err)
+// checkFailureExplained checks that while etcd is responding, an acquisition fails only because the
+// lock is held or the call's context is done. It reports whether the rule holds.
+func (u *user) checkFailureExplained(f failure) (ok bool) {
+	merelyExpired := f.expired() && !f.noAnswer()
+	if f.denied() || f.canceled() || merelyExpired {
+		return true
 	}
+
+	if u.mayFail(f.err) {
+		return true
+	}
+
+	tooShortToSwitchMembers := !u.reliable() && f.noAnswer() && f.waited < u.client.firstProbeTime()
+	if u.exempt(beforeFirstProbe, tooShortToSwitchMembers) {
+		return true
+	}
+
+	if u.exempt(keyTakenAway, f.takenAway) {
+		return true
+	}
+
+	responseMayBeUnseen := delayed && f.noAnswer() && f.waited < timeout
+	if u.exempt(delayedResponse, responseMayBeUnseen) {
+		return true
+	}
+
+	u.broken("client %s failed to acquire %s although etcd is responding: %v", u.client.name, f.locks(), f.err)
+	return false
+}
+
+// firstProbeTime returns how long after sending a request the client can know of a bad member.
+func (c *client) firstProbeTime() time.Duration {
+	const (
+		overdueRoundTrips = 4
+		minOverdue        = 25 * time.Millisecond
+	)
+	roundTrip := 2 * (c.latency + maxJitter)
+	overdue := max(overdueRoundTrips*roundTrip, minOverdue)
+	return overdue + roundTrip
+}
+
+// checkTimeoutBlamesHolder checks that a wait that times out returns a [locker.LockDenied], and not
+// [locker.ErrNoAnswer], if etcd was reliable during the whole call.
+func (u *user) checkTimeoutBlamesHolder(f failure) {
+	reliableThroughout := u.reliable() && u.settledFor() >= time.Since(f.began)
+	if !f.expired() || !reliableThroughout {
+		return
+	}
+
+	u.outcomes["timeouts while etcd is reliable"]++
+	if f.denied() && !f.noAnswer() {
+		return
+	}
+
+	endedInFirstAttempt := f.waited <= u.client.attemptTime(1)
+	if u.exempt(shortWait, endedInFirstAttempt) {
+		return
+	}
+
+	if u.exempt(keyTakenAway, f.takenAway) {
+		return
+	}
+
+	if u.exempt(delayedResponse, delayed) {
+		return
+	}
+
+	endedBeforeItsTurn := isSlot(f.names[0]) && f.waited <= u.client.attemptTime(u.client.users)
+	if u.exempt(callersInTurn, endedBeforeItsTurn) {
+		return
+	}
+
+	u.broken("client %s waited %v for %s, and blames etcd although it is responding: %v",
+		u.client.name, f.waited, f.locks(), f.err)
+}
+
+// attemptTime returns how long n successive attempts to acquire a lock can take.
+func (c *client) attemptTime(n int) time.Duration {
+	const (
+		roundTrips = 8 // for a reader's attempt, which may follow that of another reader
+		margin     = 20 * time.Millisecond
+	)
+	return time.Duration(n)*roundTrips*c.roundTrip() + margin
+}
+
+// checkError checks that while etcd is responding, a non-blocking call fails only because its
+// context is done or its client is closed.
+func (u *user) checkError(c *call, name string, err error) {
+	canceled := c.canceled && isContextErr(err)
+	closed := !u.client.open() && errors.Is(err, locker.ErrClosed)
+	if err == nil || canceled || closed {
+		return
+	}
+
+	if u.mayFail(err) {
+		return
+	}
+	u.broken("client %s: %s of %s failed although etcd is responding: %v", u.client.name, c.method, name, err)
+}
+
+// checkObserverError checks that while etcd is responding, Get, Holders, Watch and Follow fail only
+// because the client is closed. verb is "read" or "watch".
+func (u *user) checkObserverError(verb, name string, err error) {
+	if err == nil || errors.Is(err, locker.ErrClosed) {
+		return
+	}
+
+	if u.mayFail(err) {
+		return
+	}
+	u.broken("client %s failed to %s %s although etcd is responding: %v", u.client.name, verb, name, err)
 }

@@ -1,68 +1,136 @@
 package simulation
 
-import "time"
+import (
+	"time"
+
+	"github.com/PumpkinSeed/locker"
+)
 
 const (
 	// warning is the minimum notice that a holder gets of a loss before its key changes in etcd.
 	warning = 200 * time.Millisecond
 
-	// maxIdle is how long a lock may have no holder while a client with a fault-free connection is
-	// waiting for it.
-	maxIdle = 3 * time.Second
+	// maxNoticeDelay is how much of the warning injected pauses can use up; see [delayedNotice].
+	maxNoticeDelay = 10 * time.Millisecond
 )
 
-// checkWarned checks that the holders of v learned of the loss before the key changed. It does
-// nothing while v is the current version.
+// checkLossExplained checks that locks survive the faults of the calm, such as an etcd leader
+// failover or a lagging member. Once the simulation has settled, a client may lose a lock only if
+// an external writer has removed its key.
+func (s *simulation) checkLossExplained(h *hold, cause error) {
+	if s.settled() && !h.excused {
+		s.broken("client %s lost %s although no fault explains it: %v", h.client, h.lock.name, cause)
+	}
+}
+
+// checkWarned checks that a holder learns of a loss before another client can acquire the lock:
+// when v leaves etcd, no client may still believe that it holds v.
 func (s *simulation) checkWarned(v *version) {
+	if v.exists() {
+		return
+	}
+	if v.excused {
+		return // no one can be warned of an external write; see checkLossNoticed
+	}
+
 	for _, h := range v.holds {
-		if h == v.hold || h.to.IsZero() {
-			s.checkWarnedHold(h, v)
-		}
-	}
-}
-
-// checkWarnedHold checks that h ended before v did, and at least [warning] earlier if the lock was
-// lost, unless an external writer removed v.
-func (s *simulation) checkWarnedHold(h *hold, v *version) {
-	switch {
-	case v.excused || v.ended.IsZero():
-	case h.to.IsZero() && !s.unless(unseenElection, v.ended.Before(s.misledUntil)):
-		v.excused = true
-	case h.to.IsZero():
-		s.broken("client %s believes that it holds %s with token %d, but the key has changed", h.client, h.lock.name, v.revision)
-	case h.lost && v.ended.Sub(h.to) < warning && s.unless(delayedNotice, delayed && v.ended.Sub(h.to) > warning-10*time.Millisecond):
-		s.broken("client %s learned that it had lost %s only %v before the key changed", h.client, h.lock.name, v.ended.Sub(h.to))
-	}
-}
-
-// checkLossNoticed checks that a holder notices when an external writer deletes or replaces its
-// key: immediately if it had held the lock for a third of the TTL, and otherwise within a third of
-// the TTL. Both limits are extended by [grace] and the slack.
-func (s *simulation) checkLossNoticed(l *lockState) {
-	for _, h := range l.holds {
-		if h.ended.IsZero() {
+		if !h.active() {
+			s.checkWarnedEarly(h)
 			continue
 		}
-		most := s.ttl/3 + grace
-		if h.ended.Sub(h.from) > most {
-			most = grace
+
+		misledByDeposedLeader := v.ended.Before(s.misledUntil)
+		if s.exempt(unseenElection, misledByDeposedLeader) {
+			v.excused = true // the other rules treat this loss like an external write
+			return
 		}
-		if unnoticed := min(time.Since(h.ended), time.Since(s.calmAt)); unnoticed > most+s.slack() {
+		s.broken("client %s believes that it holds %s with token %d, but the key has changed",
+			h.client, h.lock.name, v.revision)
+	}
+}
+
+// checkWarnedEarly checks that a holder that cannot renew its lease learns of the loss at least
+// 200 ms before its key changes. Of the readers that share a key, the last to leave had the least
+// notice.
+func (s *simulation) checkWarnedEarly(h *hold) {
+	lastToLeave := h == h.version.hold
+	notice := h.ended.Sub(h.to)
+	if !h.lost || !lastToLeave || notice >= warning {
+		return
+	}
+
+	shortenedByPauses := delayed && notice > warning-maxNoticeDelay
+	if s.exempt(delayedNotice, shortenedByPauses) {
+		return
+	}
+	s.broken("client %s learned that it had lost %s only %v before the key changed", h.client, h.lock.name, notice)
+}
+
+// checkHeldExpires checks that Held turns false at the lease's deadline, even if the client's timer
+// has not fired yet. It reports whether the rule holds, and locks u.mu.
+func (u *user) checkHeldExpires(h *hold, r locker.Report) (ok bool) {
+	if r.Held() && r.Remaining() == 0 {
+		u.fail("client %s believes that it holds %s, but the lease's deadline has passed", u.client.name, h.lock.name)
+		return false
+	}
+	return true
+}
+
+// checkLossNoticed checks that a holder finds out within a third of the TTL when an external writer
+// deletes or overwrites its key. One that has already held the lock for that long must find out
+// immediately. Both limits are extended by [grace] and the slack, and the storm doesn't count.
+func (s *simulation) checkLossNoticed(l *lockState) {
+	for _, h := range l.holds {
+		if h.exists() {
+			continue
+		}
+
+		limit := s.noticeTime()
+		if heldFor := h.ended.Sub(h.from); heldFor > limit {
+			limit = grace
+		}
+
+		unnoticed := min(time.Since(h.ended), time.Since(s.calmAt))
+		if unnoticed > limit+s.slack() {
 			s.broken("client %s has not noticed that %s was taken away %v ago", h.client, l.name, unnoticed)
 		}
 	}
 }
 
-// checkRestored checks that no client still believes that it holds a lock that a restore discarded.
-// It locks s.mu.
+// noticeTime returns how long a holder may take to notice an external write.
+func (s *simulation) noticeTime() time.Duration { return s.ttl/3 + grace }
+
+// checkRestored checks that holders find out when a restore has discarded their locks. It is called
+// [simulation.restoreNoticeTime] after the restore, and locks s.mu.
 func (s *simulation) checkRestored() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for _, l := range s.locks {
 		for _, h := range l.holds {
-			if h.excused && !h.ended.After(s.restoredAt) && s.unless(restoredOwnKey, l.now != nil && s.owners[l.now.lease] == h.client) {
-				s.broken("client %s still believes that it holds %s, which it acquired before the backup was restored", h.client, l.name)
+			discarded := h.excused && s.restoredSince(h.ended)
+			if !discarded {
+				continue
 			}
+
+			clientOwnsKey := s.ownerOf(l.current) == h.client
+			if s.exempt(restoredOwnKey, clientOwnsKey) {
+				continue
+			}
+			s.broken("client %s still believes that it holds %s, which it acquired before the backup was restored",
+				h.client, l.name)
 		}
 	}
+}
+
+// restoreNoticeTime returns how long a holder may take to notice a restore.
+func (s *simulation) restoreNoticeTime() time.Duration {
+	const margin = 3 * grace
+
+	// etcd does not respond to auth tokens from before the restore, so a holder finds out only when
+	// its lease's deadline passes.
+	if s.login {
+		return s.ttl + margin
+	}
+	return s.ttl/3 + margin
 }

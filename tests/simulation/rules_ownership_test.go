@@ -1,81 +1,98 @@
 package simulation
 
 import (
-	"context"
 	"slices"
 	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
-// written checks that a client's transaction deleted or replaced only that client's own keys. It
-// may also delete the queue entry of the client that it hands off the lock to, and change a
-// detached lock for which it has called Release.
-//
-// since is when etcd received the request. A request received before the last restore is skipped,
-// because its revision belongs to the discarded history. written locks s.mu.
-func (s *simulation) written(client string, since time.Time, resp *pb.TxnResponse) {
+// checkOwnKeys checks that a client never steals another client's lock or queue position, even if
+// its request reaches etcd late: a transaction may delete or replace only the client's own keys.
+// The network calls it for every transaction. It locks s.mu.
+func (s *simulation) checkOwnKeys(client string, received time.Time, resp *pb.TxnResponse) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !wrote(resp) || since.Before(s.restoredAt) {
+
+	if !wrote(resp) {
 		return
 	}
+	if s.restoredAfter(received) {
+		return // the revision belongs to the discarded history
+	}
+
 	revision := resp.Header.Revision
-	for _, c := range s.overwrites[revision] {
-		owner := s.owners[c.lease]
-		if owner == "" || owner == client {
+	for _, old := range s.overwrites[revision] {
+		owner := s.owners[old.lease]
+		foreign := owner != "" && owner != client
+		if !foreign {
 			continue
 		}
-		if keys.IsDetached(c.lease) && s.called(client, "Release", c.lease) {
+
+		releasedByToken := keys.IsDetached(old.lease) && s.called(client, "Release", old.lease)
+		if releasedByToken || s.handedOffTo(old, revision) {
 			continue
 		}
-		name, _, queued := strings.Cut(c.key, queueInfix)
-		got := func(l *lockState) bool {
-			return slices.ContainsFunc(l.versions, func(v *version) bool { return v.revision == revision && v.lease == c.lease })
-		}
-		handedOff := queued && got(s.lock(name))
-		for i := range s.slots {
-			handedOff = handedOff || queued && name == slotQueue && got(s.lock(slotName(i)))
-		}
-		if handedOff {
-			continue
-		}
-		s.broken("client %s modified the key %s, which belongs to client %s", client, c.key, owner)
+		s.broken("client %s modified the key %s, which belongs to client %s", client, old.key, owner)
 	}
 }
 
-// checkLeaseRequests returns interceptors that check every keepalive and revocation that c sends.
-// These requests have no condition, so one with the wrong lease is unsafe whenever it arrives.
-func (s *simulation) checkLeaseRequests(c *client) []grpc.DialOption {
-	check := func(request any) {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		switch r := request.(type) {
-		case *pb.LeaseKeepAliveRequest:
-			own := s.owners[r.ID] == c.name && !keys.IsDetached(r.ID)
-			if s.owners[r.ID] != "" && !own && !s.called(c.name, "Extend", r.ID) {
-				s.broken("client %s renewed a lease of client %s without calling Extend with its token", c.name, s.owners[r.ID])
-			}
-		case *pb.LeaseRevokeRequest:
-			if s.owners[r.ID] != "" && s.owners[r.ID] != c.name && !s.called(c.name, "Release", r.ID) {
-				s.broken("client %s revoked a lease of client %s without calling Release with its token", c.name, s.owners[r.ID])
-			}
-		}
+// handedOffTo reports whether old is the queue entry of a waiter that got its lock or a slot at
+// this revision.
+func (s *simulation) handedOffTo(old overwrite, revision int64) bool {
+	name, _, isEntry := strings.Cut(old.key, queueInfix)
+	if !isEntry {
+		return false
 	}
-	unary := func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-		check(req)
-		return invoke(ctx, method, req, reply, cc, opts...)
+
+	waiterGot := func(name string) bool {
+		return slices.ContainsFunc(s.lock(name).versions, func(v *version) bool {
+			return v.revision == revision && v.lease == old.lease
+		})
 	}
-	stream := func(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-		st, err := open(ctx, desc, cc, method, opts...)
-		if err != nil {
-			return nil, err
-		}
-		return checkedStream{st, check}, nil
+	if name == slotQueue {
+		return slices.ContainsFunc(slotNames(s.slots), waiterGot)
 	}
-	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(unary), grpc.WithChainStreamInterceptor(stream)}
+	return waiterGot(name)
+}
+
+// checkOwnLeases applies the rules for keepalives and revocations to a request that c is about to
+// send. These requests have no condition, so one with the wrong lease is unsafe whenever it
+// arrives. It locks s.mu.
+func (s *simulation) checkOwnLeases(c *client, request any) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	switch r := request.(type) {
+	case *pb.LeaseKeepAliveRequest:
+		s.checkKeepalive(c, r.ID)
+	case *pb.LeaseRevokeRequest:
+		s.checkRevocation(c, r.ID)
+	}
+}
+
+// checkKeepalive checks that a client keeps only its own locks alive. A detached lock is
+// independent of its client, so only Extend with its token may renew it.
+func (s *simulation) checkKeepalive(c *client, lease int64) {
+	owner := s.owners[lease]
+	neverGranted := owner == ""
+	own := owner == c.name && !keys.IsDetached(lease)
+	if neverGranted || own || s.called(c.name, "Extend", lease) {
+		return
+	}
+	s.broken("client %s renewed a lease of client %s without calling Extend with its token", c.name, owner)
+}
+
+// checkRevocation checks that a client never revokes another client's lease, except to release a
+// detached lock with its token.
+func (s *simulation) checkRevocation(c *client, lease int64) {
+	owner := s.owners[lease]
+	neverGranted := owner == ""
+	if neverGranted || owner == c.name || s.called(c.name, "Release", lease) {
+		return
+	}
+	s.broken("client %s revoked a lease of client %s without calling Release with its token", c.name, owner)
 }

@@ -10,46 +10,75 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// tried checks the outcome of a try-lock. A rejection without an error requires that the lock was
-// busy during the call, and that the client has recently heard from etcd. Neither is required if
-// the client itself held the lock, or if a backup was restored during the call. It locks u.mu.
-func (u *user) tried(name, value string, began time.Time, ok bool, err error) {
+// A try-lock is rejected if it fails without an error, which claims that the lock is already held.
+// The rules in this file skip a call during which a backup was restored.
+
+// maxSilence is how long a client may reject try-locks after it last heard from etcd.
+const maxSilence = timeout + grace
+
+// checkTry checks that a try-lock is rejected only if the lock was busy during the call. If etcd
+// cannot say whether it was, the result must be an error, which goes to [user.checkFailure]. It
+// locks u.mu.
+func (u *user) checkTry(name, value string, began time.Time, acquired bool, err error) {
 	u.checkFailure(began, err, name)
-	sinceHeard := began.Sub(u.client.link.Heard())
+	silence := began.Sub(u.client.link.Heard())
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	l := u.lock(name)
-	busy := l.wasBusy(began, value)
-	switch {
-	case ok || err != nil || u.restoredAt.After(began), l.heldBy(u.client.name, began), busy && sinceHeard <= timeout+grace:
-	case !u.unless(heldByDoAll, l.grouped > 0):
-	case !busy:
-		u.broken("client %s was told that %s is held, but the lock was free", u.client.name, name)
-	default:
-		u.broken("client %s was told that %s is held, but has not heard from etcd for %v", u.client.name, name, sinceHeard)
-	}
-}
 
-// triedSlots is like [user.tried] for a semaphore. A rejection without an error requires that every
-// slot was busy during the call, or that another caller was waiting for one.
-func (u *user) triedSlots(names []string, value string, began time.Time, ok bool, err error) {
-	u.checkFailure(began, err, names...)
-	sinceHeard := began.Sub(u.client.link.Heard())
-	u.mu.Lock()
-	defer u.mu.Unlock()
-	if ok || err != nil || u.restoredAt.After(began) {
+	rejected := !acquired && err == nil
+	if !rejected || u.restoredAfter(began) {
 		return
 	}
+	if l.heldBy(u.client.name, began) {
+		return // the client knows that without asking etcd
+	}
+	busy := l.wasBusy(began, value)
+	if busy && silence <= maxSilence {
+		return
+	}
+
+	inDoAll := l.doAlls > 0
+	if u.exempt(heldByDoAll, inDoAll) {
+		return
+	}
+
+	if !busy {
+		u.broken("client %s was told that %s is held, but the lock was free", u.client.name, name)
+		return
+	}
+	u.broken("client %s was told that %s is held, but has not heard from etcd for %v", u.client.name, name, silence)
+}
+
+// checkSlotTry checks that a semaphore rejects a try-lock only if every slot was busy during the
+// call, or another caller was waiting for one. Otherwise it is like [user.checkTry]. It locks u.mu.
+func (u *user) checkSlotTry(names []string, value string, began time.Time, acquired bool, err error) {
+	u.checkFailure(began, err, names...)
+	silence := began.Sub(u.client.link.Heard())
+
+	u.mu.Lock()
+	defer u.mu.Unlock()
+
+	rejected := !acquired && err == nil
+	if !rejected || u.restoredAfter(began) {
+		return
+	}
+
 	awaited := u.lock(slotQueue).wasBusy(began, value)
 	for _, name := range names {
 		l := u.lock(name)
+		if l.heldBy(u.client.name, began) {
+			continue // the client knows that without asking etcd
+		}
+
 		busy := awaited || l.wasBusy(began, value)
 		switch {
-		case l.heldBy(u.client.name, began), busy && sinceHeard <= timeout+grace:
 		case !busy:
 			u.broken("client %s was told that every slot is held, but %s was free", u.client.name, name)
-		default:
-			u.broken("client %s was told that every slot is held, but has not heard from etcd for %v", u.client.name, sinceHeard)
+		case silence > maxSilence:
+			u.broken("client %s was told that every slot is held, but has not heard from etcd for %v",
+				u.client.name, silence)
 		}
 	}
 }
@@ -58,98 +87,148 @@ func (u *user) triedSlots(names []string, value string, began time.Time, ok bool
 // then, which justifies rejecting a try-lock that began then. value is that try-lock's own value,
 // and a key that has it does not count.
 func (l *lockState) wasBusy(then time.Time, value string) bool {
-	return len(l.holds) > 0 || l.returning > 0 || l.leading > 0 || !l.idle.Before(then) || len(l.waiting) > 0 || len(l.queue) > 0 || !l.queued.Before(then) || slices.ContainsFunc(l.versions, func(v *version) bool { return v.value != value && v.lasted(then) })
+	believedHeld := len(l.holds) > 0 || l.returning > 0 || !l.idleSince.Before(then)
+	awaited := len(l.waiting) > 0 || l.leads > 0 || l.hadQueue(then)
+	rivalKey := func(v *version) bool { return v.value != value && v.lasted(then) }
+	return believedHeld || awaited || slices.ContainsFunc(l.versions, rivalKey)
 }
 
-// checkRWFailure checks a failed attempt to acquire the read-write lock. Only a try-lock may fail
-// without an error, and only if a backup was restored during the call or something was in its way:
-// a writer's key for a reader, and any key or waiter for a writer. Once the simulation has settled,
-// a rejection that only a key explains is saved for [simulation.checkRejections]. It locks u.mu.
-func (u *user) checkRWFailure(what, value string, waits bool, began time.Time, err error) {
-	names := []string{door}
-	u.mu.Lock()
-	if what == "read" {
-		u.reading[u.client.name]--
+// checkRWRejection checks that the read-write lock rejects only a try-lock, and only if a rival was
+// in its way. Once the simulation has settled, a rejection that only a key explains is saved for
+// [simulation.checkRejections].
+func (u *user) checkRWRejection(c rwCall) {
+	const violation = "client %s could not %s, but got no error and nothing was in its way"
+	if c.waits {
+		u.broken(violation, u.client.name, c.mode)
+		return
 	}
+	if u.restoredAfter(c.began) {
+		return
+	}
+
+	writer := c.mode == "write"
+	if writer && u.doorWasWanted(c.began) {
+		return
+	}
+	if u.keyWasInTheWay(c) {
+		if u.settled() {
+			u.rejections = append(u.rejections, rejection{rwCall: c, client: u.client.name, ended: time.Now()})
+		}
+		return
+	}
+
+	behindOwnWriter := writer && u.lostUnclaimedDoor(c.began)
+	if u.exempt(deletedDoor, behindOwnWriter) {
+		return
+	}
+	u.broken(violation, u.client.name, c.mode)
+}
+
+// doorWasWanted reports whether any client was queued for the door since then, or u's own client
+// is waiting for the door or believed that it held it.
+func (u *user) doorWasWanted(then time.Time) bool {
 	l := u.lock(door)
-	expected := u.restoredAt.After(began)
-	// A writer is also rejected if any client is queued, or if its own client is waiting for the
-	// door or believes that it holds it.
-	if what == "write" {
-		expected = expected || len(l.queue) > 0 || !l.queued.Before(began) || l.awaitedBy(u.client.name, time.Now(), time.Time{}) || l.heldBy(u.client.name, began)
+	var anyDeadline time.Time
+	return l.hadQueue(then) ||
+		l.awaitedBy(u.client.name, time.Now(), anyDeadline) ||
+		l.heldBy(u.client.name, then)
+}
+
+// keyWasInTheWay reports whether a conflicting key existed during a call. A writer conflicts with
+// any key, and a reader with the door, unless another reader holds it.
+func (s *simulation) keyWasInTheWay(c rwCall) bool {
+	if c.mode == "write" {
+		return slices.ContainsFunc(s.rwVersions(), func(v *version) bool { return v.lasted(c.began) })
 	}
-	inTheWay := expected
-	for name, l := range u.locks {
-		if strings.HasPrefix(name, readers) {
-			names = append(names, name)
-		}
-		for _, v := range l.versions {
-			if name == door && (what == "write" || !strings.HasPrefix(v.value, "read ")) || what == "write" && strings.HasPrefix(name, readers) {
-				inTheWay = inTheWay || v.lasted(began)
-			}
-		}
-	}
-	switch {
-	case err != nil:
-	case !waits && !inTheWay && !u.unless(deletedDoor, what == "write" && slices.ContainsFunc(l.versions, func(v *version) bool {
-		return v.excused && v.hold == nil && u.owners[v.lease] == u.client.name && began.Sub(v.began) < timeout
-	})):
-	case waits || !inTheWay:
-		u.broken("client %s could not %s, but got no error and nothing was in its way", u.client.name, what)
-	case u.settled() && !expected:
-		u.rejections = append(u.rejections, rejection{u.client.name, what, value, began, time.Now()})
-	}
-	u.mu.Unlock()
-	u.checkFailure(began, err, names...)
+	return slices.ContainsFunc(s.lock(door).versions, func(v *version) bool {
+		return !strings.HasPrefix(v.value, reads) && v.lasted(c.began)
+	})
+}
+
+// lostUnclaimedDoor reports whether u's client wrote the door less than a timeout before then, and
+// an external writer removed it before any caller had acquired it.
+func (u *user) lostUnclaimedDoor(then time.Time) bool {
+	return slices.ContainsFunc(u.lock(door).versions, func(v *version) bool {
+		justWritten := u.ownerOf(v) == u.client.name && then.Sub(v.began) < timeout
+		return justWritten && v.excused && !v.claimed()
+	})
 }
 
 // A rejection is a try-lock on the read-write lock that failed without an error.
 type rejection struct {
-	client, what, value string
-	began, ended        time.Time
+	rwCall
+	client string
+	ended  time.Time
 }
 
-// checkRejections checks that try-locks don't all reject each other, leaving the lock to no one.
-//
-// It takes the keys that overlapped a rejected call, and looks at the whole period in which they
-// existed. Some key in that period must have been held, removed by an external writer, or written
-// by a call that was not itself rejected. Each rejection is checked two timeouts later, when all
-// the calls that overlapped it have returned.
+// checkRejections applies [simulation.checkRaceHadWinner] to each rejection two timeouts later,
+// when all the calls that overlapped it have returned.
 func (s *simulation) checkRejections() {
-	rejected, keys := map[string]bool{}, []*version{}
+	const due = 2 * timeout
+
+	rejected := map[string]bool{}
 	for _, r := range s.rejections {
 		rejected[r.value] = true
 	}
-	for name, l := range s.locks {
-		if name == door || strings.HasPrefix(name, readers) {
-			keys = append(keys, l.versions...)
+
+	versions := s.rwVersions()
+	for _, r := range s.rejections {
+		if age := time.Since(r.ended); age >= due && age <= due+inspectInterval {
+			s.checkRaceHadWinner(r, r.rivals(versions), rejected)
 		}
 	}
-	for _, r := range s.rejections {
-		if age := time.Since(r.ended); age < 2*timeout || age > 2*timeout+time.Second {
+}
+
+// checkRaceHadWinner checks that when try-locks race for a free read-write lock, one wins: they
+// must not all reject each other. One of the rivals' keys must have been held, removed by an
+// external writer, or written by a call whose value is not among the rejected ones.
+func (s *simulation) checkRaceHadWinner(r rejection, rivals []*version, rejected map[string]bool) {
+	mayHaveWon := func(v *version) bool {
+		return v.claimed() || v.excused || !rejected[strings.TrimPrefix(v.value, writes)]
+	}
+	if slices.ContainsFunc(rivals, mayHaveWon) {
+		return
+	}
+
+	chainBeganWithHolder := s.tracesToHolder(r, map[string]bool{})
+	if s.exempt(chainOfRejection, chainBeganWithHolder) {
+		return
+	}
+
+	keyWasRewritten := slices.ContainsFunc(rivals, func(v *version) bool {
+		return v.previous != nil && v.previous.value == v.value
+	})
+	if s.exempt(rewrittenCaller, keyWasRewritten) {
+		return
+	}
+
+	s.broken("client %s could not %s as %s starting at %v, but every caller in its way was also rejected",
+		r.client, r.mode, r.value, r.began.Sub(s.start))
+}
+
+// rivals returns the versions that took part in the same race as r. The race spans the whole period
+// in which the keys that overlapped the call existed.
+func (r rejection) rivals(versions []*version) []*version {
+	from, to := r.began, r.ended
+	for _, v := range versions {
+		if !v.overlaps(r.began, r.ended) {
 			continue
 		}
-		from, until, reason, rewritten := r.began, r.ended, false, false
-		for _, v := range keys {
-			if v.lasted(r.began) && !v.began.After(r.ended) {
-				if v.began.Before(from) {
-					from = v.began
-				}
-				if v.ended.After(until) {
-					until = v.ended
-				}
-			}
+		if v.began.Before(from) {
+			from = v.began
 		}
-		for _, v := range keys {
-			if v.lasted(from) && !v.began.After(until) {
-				reason = reason || v.hold != nil || v.excused || !rejected[strings.TrimPrefix(v.value, writes)]
-				rewritten = rewritten || v.previous != nil && v.previous.value == v.value
-			}
-		}
-		if !reason && s.unless(chainOfRejection, s.tracesToHolder(r, map[string]bool{})) && s.unless(rewrittenCaller, rewritten) {
-			s.broken("client %s could not %s as %s starting at %v, but every caller in its way was also rejected", r.client, r.what, r.value, r.began.Sub(s.start))
+		if v.ended.After(to) {
+			to = v.ended
 		}
 	}
+
+	var rivals []*version
+	for _, v := range versions {
+		if v.overlaps(from, to) {
+			rivals = append(rivals, v)
+		}
+	}
+	return rivals
 }
 
 // tracesToHolder reports whether r was blocked by a holder, either directly or through a chain of
@@ -160,19 +239,20 @@ func (s *simulation) tracesToHolder(r rejection, visited map[string]bool) bool {
 		return false
 	}
 	visited[r.value] = true
-	for name, l := range s.locks {
-		if name != door && !strings.HasPrefix(name, readers) {
+
+	for _, v := range s.rwVersions() {
+		value, byWriter := strings.CutPrefix(v.value, writes)
+		conflicts := byWriter || r.mode == "write"
+		if !conflicts || !v.overlaps(r.began, r.ended) {
 			continue
 		}
-		for _, v := range l.versions {
-			value, writer := strings.CutPrefix(v.value, writes)
-			if conflicts := writer || r.what == "write"; !conflicts || !v.lasted(r.began) || v.began.After(r.ended) {
-				continue
-			}
-			i := slices.IndexFunc(s.rejections, func(other rejection) bool { return other.value == value })
-			if v.hold != nil || i >= 0 && s.tracesToHolder(s.rejections[i], visited) {
-				return true
-			}
+		if v.claimed() {
+			return true
+		}
+
+		i := slices.IndexFunc(s.rejections, func(other rejection) bool { return other.value == value })
+		if i >= 0 && s.tracesToHolder(s.rejections[i], visited) {
+			return true
 		}
 	}
 	return false
@@ -190,20 +270,29 @@ func TestCheckRejections(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := &simulation{history: history{start: time.Now()}, rules: newRules()}
+				s := newScripted(habits{})
 				at := func(ms time.Duration) time.Time { return s.start.Add(ms * time.Millisecond) }
 				put := func(key string, v *version) { s.lock(key).versions = append(s.lock(key).versions, v) }
 				put(readers+"holder", &version{value: "holder", began: at(0), ended: at(test.heldUntil), hold: &hold{}})
-				// Each call overlaps only its neighbors.
+
+				// Writers and readers alternate, and each call overlaps only its neighbors.
 				for i, value := range []string{"a", "b", "c", "d"} {
 					began := time.Duration(10 + 100*i)
-					what, key, v := "read", readers+value, &version{value: value, began: at(began), ended: at(began + 110)}
-					if i%2 == 0 {
-						what, key, v.value = "write", door, writes+value
+					r := rejection{
+						rwCall: rwCall{value: value, began: at(began)},
+						client: value,
+						ended:  at(began + 110),
 					}
-					put(key, v)
-					s.rejections = append(s.rejections, rejection{value, what, value, v.began, v.ended})
+					if i%2 == 0 {
+						r.mode = "write"
+						put(door, &version{value: writes + value, began: r.began, ended: r.ended})
+					} else {
+						r.mode = "read"
+						put(readers+value, &version{value: value, began: r.began, ended: r.ended})
+					}
+					s.rejections = append(s.rejections, r)
 				}
+
 				time.Sleep(2*timeout + time.Second)
 				s.checkRejections()
 				require.Len(t, s.violations, test.broken)
