@@ -12,7 +12,8 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 )
 
-// bufferSize is how many bytes a connection buffers in each direction. Any size works.
+// bufferSize is how many bytes a connection buffers in each direction. The exact value isn't
+// critical.
 const bufferSize = 64 << 10
 
 // AnyAddress is the address of a listener that accepts the connections to every address that has
@@ -59,7 +60,11 @@ func (n *Network) Dial(ctx context.Context, address string) (net.Conn, error) {
 		return nil, ErrRefused
 	}
 
-	n.dialing <- struct{}{}
+	select {
+	case n.dialing <- struct{}{}:
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 	conn, err := listener.DialContext(ctx)
 	<-n.dialing
 
