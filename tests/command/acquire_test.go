@@ -19,7 +19,8 @@ var tokenLine = regexp.MustCompile(`(?m)^\d+$`)
 // detach runs `locker acquire`, and returns the token that it prints.
 func detach(t *testing.T, args ...string) (token string) {
 	t.Helper()
-	return tokenLine.FindString(expect(t, 0, `^\d+\n$`, append([]string{"acquire"}, args...)...))
+	printed := expect(t, 0, `^\d+\n$`, append([]string{"acquire"}, args...)...)
+	return tokenLine.FindString(printed)
 }
 
 // A lock that one step acquires stays held until a later step releases it with the token, and then
@@ -29,7 +30,8 @@ func TestAcquire(t *testing.T) {
 	name := etcdtest.NewName()
 	token := detach(t, "-ttl", "2h", "-value", "first", name)
 	expect(t, 0, `"value":"first","token":`+token+`,.*"detached":true,"expires_in":7\d{3}}`, "list", "-json", name)
-	expect(t, 75, "^locker: "+name+" is held by first, detached, expires in 1h59m\n$", "acquire", "-ttl", "1h", "-try", name)
+	expect(t, 75, "^locker: "+name+" is held by first, detached, expires in 1h59m\n$",
+		"acquire", "-ttl", "1h", "-try", name)
 	expect(t, 75, "first", "acquire", "-ttl", "1h", "-wait", "3s", name)
 
 	var waiters []*process
@@ -37,15 +39,19 @@ func TestAcquire(t *testing.T) {
 		waiters = append(waiters, start(t, machines, "acquire", name, "-ttl", "1h", "-value", value))
 		awaitList(t, name, `{"value":"`+value+`"`)
 	}
+
+	// An empty or missing token is a usage error.
 	for _, empty := range [][]string{{"-token", "", name}, {"-token=", name}, {"-token", name}, {name, "-token"}} {
 		expect(t, 64, "-token", append([]string{"release", "-force"}, empty...)...)
 	}
+
 	for _, next := range waiters {
 		expect(t, 0, "it was released\n$", "release", "-force", "-token", token, name)
 		require.Zero(t, next.status(t))
 		expect(t, 75, "its holder has changed", "release", "-force", "-token", token, name)
 		token = tokenLine.FindString(next.all(t))
 	}
+
 	expect(t, 0, "is held by third .*; it was taken away\n$", "release", "-force", name)
 	expect(t, 1, "is free", "release", "-force", "-token", token, name)
 }
@@ -57,6 +63,7 @@ func TestAcquire_Progress(t *testing.T) {
 	first := detach(t, "-ttl", "1m", "-value", "pipeline 7", name)
 	p := launch(t, shell(`token=$("$0" acquire -ttl 2s "$1") && echo "token=$token."`, program, name), machines)
 	p.awaitOutput(t, "locker: waiting for "+name+", held by pipeline 7, detached")
+
 	expect(t, 0, "", "release", "-force", "-token", first, name)
 	require.Zero(t, p.status(t))
 	require.Regexp(t, `\nlocker: acquired .*\ntoken=\d+\.\n$`, p.all(t))
@@ -92,6 +99,7 @@ func TestAcquire_Interrupted(t *testing.T) {
 	hold(t, name)
 	p := start(t, machines, "acquire", "-ttl", "1h", "-value", "waiter", name)
 	awaitList(t, name, `{"value":"waiter"`)
+
 	etcd := etcdtest.Connect(t, machines)
 	queue, err := etcd.Get(t.Context(), name+"/.waiting/", clientv3.WithPrefix())
 	require.NoError(t, err)
@@ -111,8 +119,11 @@ func TestAcquire_BrokenPipe(t *testing.T) {
 	name := etcdtest.NewName()
 	var stderr strings.Builder
 	cmd := exec.Command(program, "acquire", "-ttl", "1h", name)
-	cmd.Stdout, cmd.Stderr = brokenPipe(t), &stderr
-	require.Equal(t, 70, launch(t, cmd, machines).status(t))
+	cmd.Stdout = brokenPipe(t)
+	cmd.Stderr = &stderr
+
+	p := launch(t, cmd, machines)
+	require.Equal(t, 70, p.status(t))
 	require.Regexp(t, "^locker: print the token: .*broken pipe\n$", stderr.String())
 	expect(t, 1, "", "get", name)
 }

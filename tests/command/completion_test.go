@@ -15,12 +15,15 @@ func TestCompletion(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "notes.txt"), nil, 0o600))
+
 	bin := t.TempDir() // the scripts call locker
 	require.NoError(t, os.Symlink(program, filepath.Join(bin, "locker")))
+
 	functions := t.TempDir() // an fpath directory, which zsh loads from on the first Tab
 	script, err := exec.Command(program, "completion", "zsh").Output()
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(filepath.Join(functions, "_locker"), script, 0o600))
+
 	complete := map[string]string{
 		"bash": `eval "$("$0" completion bash)"
 			COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _locker; printf '%s\n' "${COMPREPLY[@]}"`,
@@ -31,6 +34,7 @@ func TestCompletion(t *testing.T) {
 			fpath=(` + functions + `); autoload -U _locker; words=("$@"); CURRENT=$#; _locker`,
 		"fish": `$argv[1] completion fish | source; complete -C "$(string join ' ' -- $argv[2..])" | string split -f 1 \t; true`,
 	}
+
 	for how, script := range complete {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
@@ -38,6 +42,7 @@ func TestCompletion(t *testing.T) {
 			if _, err := exec.LookPath(shell); err != nil {
 				t.Skip(err)
 			}
+
 			for line, want := range map[string]string{
 				"locker re":                       "release",
 				"locker ex":                       "extend",
@@ -56,7 +61,9 @@ func TestCompletion(t *testing.T) {
 				"locker help rel":                 "release",
 			} {
 				cmd := exec.Command(shell, append([]string{"-c", script, program}, strings.Fields(line)...)...)
-				cmd.Dir, cmd.Env = dir, []string{"PATH=" + bin + ":" + os.Getenv("PATH")}
+				cmd.Dir = dir
+				cmd.Env = []string{"PATH=" + bin + ":" + os.Getenv("PATH")}
+
 				p := launch(t, cmd, nil)
 				require.Zero(t, p.status(t))
 				require.Contains(t, strings.Split(p.all(t), "\n"), want, line)

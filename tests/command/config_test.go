@@ -7,21 +7,24 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // A configuration file can set the endpoints for all users of a host.
 func TestConfig(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "locker.conf")
-	require.NoError(t, os.WriteFile(path, []byte("# the locks\nETCDCTL_ENDPOINTS="+strings.Join(machines, ",")+"\n"), 0o644))
+	config := "# the locks\nETCDCTL_ENDPOINTS=" + strings.Join(machines, ",") + "\n"
+	require.NoError(t, os.WriteFile(path, []byte(config), 0o644))
 	run := func(env string, args ...string) (int, string) {
 		cmd := exec.Command(program, args...)
 		cmd.Env = []string{"LOCKER_CONFIG=" + path, env}
 		p := launch(t, cmd, nil)
 		return p.status(t), p.all(t)
 	}
+
 	status, text := run("A=b", "run", etcdtest.NewName(), "--", "echo", "it runs")
 	require.Zero(t, status)
 	require.Equal(t, "it runs\n", text)
@@ -42,14 +45,21 @@ func TestConfig(t *testing.T) {
 func TestConfig_WrongVariable(t *testing.T) {
 	t.Parallel()
 	for args, want := range map[string]int{
-		"help": 0, "list -h": 0, "help run": 0, "version": 0, "list": 64,
-		"list --command-timeout 5s NAME": 0, "--command-timeout 5s list NAME": 0,
+		"help":                           0,
+		"list -h":                        0,
+		"help run":                       0,
+		"version":                        0,
+		"list":                           64,
+		"list --command-timeout 5s NAME": 0,
+		"--command-timeout 5s list NAME": 0,
 	} {
 		cmd := exec.Command(program, strings.Fields(strings.ReplaceAll(args, "NAME", etcdtest.NewName()))...)
 		cmd.Env = []string{"ETCDCTL_COMMAND_TIMEOUT=soon"}
+
 		p := launch(t, cmd, machines)
 		require.Equal(t, want, p.status(t), args)
-		require.Equal(t, want == 64, strings.Contains(p.all(t), `ETCDCTL_COMMAND_TIMEOUT="soon": must be a number of seconds`), args)
+		explained := strings.Contains(p.all(t), `ETCDCTL_COMMAND_TIMEOUT="soon": must be a number of seconds`)
+		require.Equal(t, want == 64, explained, args)
 	}
 }
 

@@ -29,8 +29,10 @@ func TestCosts_Proposals(t *testing.T) {
 	var counts []uint64
 	for range attempts {
 		before := raftIndex()
-		require.Zero(t, start(t, endpoints, "run", "-try", "name", "--", "true").status(t))
+		p := start(t, endpoints, "run", "-try", "name", "--", "true")
+		require.Zero(t, p.status(t))
 		count := raftIndex() - before
+
 		require.NotZero(t, count, "the Raft index doesn't reflect the run")
 		if count <= limit {
 			return

@@ -34,12 +34,16 @@ func TestDescendants(t *testing.T) {
 		} {
 			t.Run(how+", "+what, func(t *testing.T) {
 				t.Parallel()
-				n, l, name := etcdtest.NewNetwork(t, machines), newLife(t), etcdtest.NewName()
+				n := etcdtest.NewNetwork(t, machines)
+				l := newLife(t)
+				name := etcdtest.NewName()
+
 				p := start(t, n.Endpoints(), "run", "-ttl", "5s", name, "--", "bash", "-c", l.script()+script)
 				p.network = n
 				etcdtest.ReceiveWithin(t, l.began, soon)
 				etcdtest.EventuallyWithin(t, soon, "a process has left the group", l.hasLeft)
 				overlap := rival(t, name, l)
+
 				fault(t, p)
 				require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			})
@@ -52,22 +56,27 @@ func TestDescendants(t *testing.T) {
 func TestDescendants_LeftBehind(t *testing.T) {
 	t.Parallel()
 	ready := filepath.Join(t.TempDir(), "ready")
-	p := launch(t, shell(`exec "$0" run "$1" -- bash -c '
+	script := `exec "$0" run "$1" -- bash -c '
 		setsid bash -c "trap \"echo in order; exit\" TERM; >$0; while :; do sleep 0.05; done" 2>/dev/null &
-		until [ -e $0 ]; do sleep 0.05; done; exit 3' "$2"`, program, etcdtest.NewName(), ready), machines)
+		until [ -e $0 ]; do sleep 0.05; done; exit 3' "$2"`
+	p := launch(t, shell(script, program, etcdtest.NewName(), ready), machines)
+
 	require.Equal(t, 3, p.status(t))
 	require.Contains(t, p.all(t), "in order\n")
 	// The message omits the arguments, which could contain a password.
-	require.Regexp(t, `locker: terminated processes that the command left running: \d+ \(bash\)(, \d+ \(sleep\))?; use -leave-running to keep them\n`, p.all(t))
+	message := `locker: terminated processes that the command left running: \d+ \(bash\)(, \d+ \(sleep\))?; use -leave-running to keep them\n`
+	require.Regexp(t, message, p.all(t))
 }
 
 // The daemon is terminated and `locker run` exits, even if no one reads the message about it.
 func TestDescendants_NobodyReads(t *testing.T) {
 	t.Parallel()
-	l, name := newLife(t), etcdtest.NewName()
+	l := newLife(t)
+	name := etcdtest.NewName()
 	cmd := exec.Command(program, "run", name, "--", "bash", "-c", l.script()+"setsid sleep 300 & exit 3")
 	_, w := fullPipe(t)
 	cmd.Stdout, cmd.Stderr = w, w
+
 	p := launch(t, cmd, machines)
 	etcdtest.ReceiveWithin(t, l.over, soon)
 	require.Equal(t, 3, p.status(t))
@@ -78,7 +87,8 @@ func TestDescendants_NobodyReads(t *testing.T) {
 func TestDescendants_Lingering(t *testing.T) {
 	t.Parallel()
 	for range 5 {
-		p := launch(t, shell(`exec "$0" run "$1" -- bash -c 'exec > >(sleep 0.01; cat); echo all of it'`, program, etcdtest.NewName()), machines)
+		script := `exec "$0" run "$1" -- bash -c 'exec > >(sleep 0.01; cat); echo all of it'`
+		p := launch(t, shell(script, program, etcdtest.NewName()), machines)
 		require.Zero(t, p.status(t))
 		require.Contains(t, p.all(t), "all of it\n")
 	}
@@ -93,18 +103,22 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 		status int
 		lives  bool
 	}{
-		"the command exits": {"exit 3", 3, true},
-		"the lock is lost":  {`"$0" release -force "$1"; sleep 300`, 74, false},
+		"the command exits": {then: "exit 3", status: 3, lives: true},
+		"the lock is lost":  {then: `"$0" release -force "$1"; sleep 300`, status: 74},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			l, name := newLife(t), etcdtest.NewName()
-			p := launch(t, shell(`exec "$0" run -ttl 3 -leave-running "$1" -- bash -c "$2" "$0" "$1"`, program, name,
-				l.script()+"setsid sleep 300 >/dev/null 2>&1 & exec 3>&-; "+c.then), machines)
+			l := newLife(t)
+			name := etcdtest.NewName()
+			script := l.script() + "setsid sleep 300 >/dev/null 2>&1 & exec 3>&-; " + c.then
+			cmd := shell(`exec "$0" run -ttl 3 -leave-running "$1" -- bash -c "$2" "$0" "$1"`, program, name, script)
+			p := launch(t, cmd, machines)
+
 			require.Equal(t, c.status, p.status(t))
 			require.NotContains(t, p.all(t), "left running")
 			require.Zero(t, start(t, machines, "run", "-wait", "20", name, "--", "true").status(t))
 			require.Equal(t, c.lives, l.executes())
+
 			for _, pid := range l.processes() {
 				require.NoError(t, unix.Kill(pid, unix.SIGKILL))
 			}
@@ -135,7 +149,8 @@ func TestDescendants_LeaveRunningAfterAPause(t *testing.T) {
 // deadline has passed and that the command has exited.
 func TestDescendants_LeaveRunningWithAPausedGuard(t *testing.T) {
 	t.Parallel()
-	l, name := newLife(t), etcdtest.NewName()
+	l := newLife(t)
+	name := etcdtest.NewName()
 	script := l.script() + "sleep 300 >/dev/null 2>&1 & echo ready; wait"
 	p := start(t, machines, "run", "-ttl", "5s", "-leave-running", name, "--", "bash", "-c", script)
 	etcdtest.ReceiveWithin(t, l.began, soon)
@@ -172,7 +187,8 @@ func TestDescendants_LeaveRunningInAPartition(t *testing.T) {
 	t.Parallel()
 	network := etcdtest.NewNetwork(t, machines)
 	script := `(trap "" TERM; echo ready; exec sleep 300) & wait`
-	p := start(t, network.Endpoints(), "run", "-ttl", "8s", "-leave-running", etcdtest.NewName(), "--", "bash", "-c", script)
+	p := start(t, network.Endpoints(), "run", "-ttl", "8s", "-leave-running", etcdtest.NewName(), "--",
+		"bash", "-c", script)
 	p.awaitOutput(t, "ready")
 
 	network.Swallow()
@@ -185,12 +201,13 @@ func TestDescendants_LeaveRunningInAPartition(t *testing.T) {
 // In many containers, PID 1 doesn't reap orphans. The resulting zombies don't delay `locker run`.
 func TestDescendants_Container(t *testing.T) {
 	t.Parallel()
-	unshare := []string{"--user", "--map-root-user", "--pid", "--fork"}
-	if out, err := exec.Command("unshare", append(unshare, "true")...).CombinedOutput(); err != nil {
-		t.Skipf("namespaces are unavailable: %v: %s", err, out)
-	}
-	p := launch(t, exec.Command("unshare", append(unshare, "--kill-child", "sh", "-c",
-		`("$0" run "$1" -- sh -c 'setsid sleep 300 & echo command over'; echo run over) & exec sleep 300`, program, etcdtest.NewName())...), machines)
+	namespaces := []string{"--pid", "--fork"}
+	skipUnlessRuns(t, unshare(namespaces, "true"))
+
+	script := `("$0" run "$1" -- sh -c 'setsid sleep 300 & echo command over'; echo run over) & exec sleep 300`
+	cmd := unshare(namespaces, "--kill-child", "sh", "-c", script, program, etcdtest.NewName())
+	p := launch(t, cmd, machines)
+
 	p.awaitOutput(t, "command over")
 	ended := time.Now()
 	p.awaitOutput(t, "run over")

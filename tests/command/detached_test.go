@@ -5,9 +5,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
-	"github.com/stretchr/testify/require"
 )
 
 // The commands show when a detached lock expires, and release -force hands it to its waiter without
@@ -18,9 +19,11 @@ func TestDetached(t *testing.T) {
 	c, err := locker.New(machines, 5, 60, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
+
 	attached := c.Lock(name, "alice", nil)
 	token, err := attached.Detach(t.Context(), 365*24*time.Hour)
 	require.NoError(t, err)
+
 	const note = `, detached, expires in 36[45]d`
 	expect(t, 75, `is held by alice`+note+`\n$`, "run", "-try", name, "--", "true")
 	expect(t, 0, `  held by alice`+note+`\n$`, "list", "-clients", name)
@@ -29,9 +32,12 @@ func TestDetached(t *testing.T) {
 
 	waiter := start(t, machines, "run", "-value", "bob", name, "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"bob"`)
-	expect(t, 64, fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token), "release", name)
+	suggestion := fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token)
+	expect(t, 64, suggestion, "release", name)
 	expect(t, 75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
-	expect(t, 0, `, detached\), and 1 wait for it; it was released\n$`, "release", "-force", "-token", fmt.Sprint(token), name)
+
+	expect(t, 0, `, detached\), and 1 wait for it; it was released\n$`,
+		"release", "-force", "-token", fmt.Sprint(token), name)
 	require.Zero(t, waiter.status(t))
 	require.ErrorIs(t, c.Release(t.Context(), name, token), locker.ErrLost)
 }

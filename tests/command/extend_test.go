@@ -14,7 +14,8 @@ import (
 // Only the exact token of a detached lock restarts its TTL.
 func TestExtend(t *testing.T) {
 	t.Parallel()
-	name, etcd := etcdtest.NewName(), etcdtest.Connect(t, machines)
+	name := etcdtest.NewName()
+	etcd := etcdtest.Connect(t, machines)
 	token := detach(t, "-ttl", "1m", name)
 	lock, err := etcd.Get(t.Context(), name)
 	require.NoError(t, err)
@@ -24,11 +25,13 @@ func TestExtend(t *testing.T) {
 		return lease.TTL
 	}
 	etcdtest.EventuallyWithin(t, soon, "some of the TTL has passed", func() bool { return left() <= 57 })
+
 	n, err := strconv.Atoi(token)
 	require.NoError(t, err)
 	for _, other := range []int{0, n - 1, n + 1} {
 		expect(t, 74, "different token", "extend", "-token", fmt.Sprint(other), name)
 	}
+
 	before := left()
 	require.LessOrEqual(t, before, int64(57))
 	expect(t, 0, "^$", "extend", name, "-token", token)
@@ -36,7 +39,9 @@ func TestExtend(t *testing.T) {
 
 	expect(t, 0, "it was released", "release", "-force", "-token", token, name)
 	expect(t, 74, "has expired or was released", "extend", "-token", token, name)
-	expect(t, 74, "not detached", "run", name, "--", "sh", "-c", `exec "$0" extend -token "$LOCKER_TOKEN" "$LOCKER_NAME"`, program)
+
+	extendOwn := `exec "$0" extend -token "$LOCKER_TOKEN" "$LOCKER_NAME"`
+	expect(t, 74, "not detached", "run", name, "--", "sh", "-c", extendOwn, program)
 }
 
 func TestExtend_Usage(t *testing.T) {

@@ -9,9 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // A command's background jobs may finish after the command has exited, and the lock stays held
@@ -29,14 +30,23 @@ func TestFinished(t *testing.T) {
 	} {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
-			l, name, file := newLife(t), etcdtest.NewName(), filepath.Join(t.TempDir(), "file")
+			l := newLife(t)
+			name := etcdtest.NewName()
+			file := filepath.Join(t.TempDir(), "file")
 			p := start(t, machines, "run", name, "--", "bash", "-c", l.script()+script, file)
 			etcdtest.ReceiveWithin(t, l.began, soon)
-			require.False(t, etcdtest.ReceiveWithin(t, rival(t, name, l), soon))
+
+			overlap := rival(t, name, l)
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			text, err := os.ReadFile(file)
 			require.NoError(t, err)
 			require.Equal(t, "whole\n", string(text))
-			require.Equal(t, map[bool]int{true: 3}[strings.Contains(script, "exit 3")], p.status(t))
+
+			wantStatus := 0
+			if strings.Contains(script, "exit 3") {
+				wantStatus = 3
+			}
+			require.Equal(t, wantStatus, p.status(t))
 			require.Empty(t, p.all(t))
 		})
 	}
@@ -58,9 +68,20 @@ func TestFinished_Endless(t *testing.T) {
 		{script: "sleep 300 &", again: retried},
 		{script: "sleep 300 & exit 3", status: 3, again: retried},
 		{tick: "2024-05-01", script: "sleep 300 & exit 3", status: 3, again: retried},
-		{tick: "4711", script: "sleep 300 &", status: 70, says: `counts as failed \(use -leave-running.*\)\n$`, again: retried},
-		{tick: "2024-05-01", script: "sleep 300 &", status: 70, says: "counts as failed .*-leave-running.*; this tick will not be retried\n$",
-			again: "^locker: .* already ran and failed for tick 2024-05-01T.*\n$"},
+		{
+			tick:   "4711",
+			script: "sleep 300 &",
+			status: 70,
+			says:   `counts as failed \(use -leave-running.*\)\n$`,
+			again:  retried,
+		},
+		{
+			tick:   "2024-05-01",
+			script: "sleep 300 &",
+			status: 70,
+			says:   "counts as failed .*-leave-running.*; this tick will not be retried\n$",
+			again:  "^locker: .* already ran and failed for tick 2024-05-01T.*\n$",
+		},
 	}
 	run := func(tick, name, script string) []string {
 		if tick == "" {
@@ -68,16 +89,20 @@ func TestFinished_Endless(t *testing.T) {
 		}
 		return []string{"run", "-verbose", "-once", tick, name, "--", "sh", "-c", script}
 	}
+
 	for i := range cases { // all wait out the same minute
 		c := &cases[i]
 		c.name = etcdtest.NewName()
 		t.Cleanup(func() { forget(t, c.name) })
 		c.process = start(t, machines, run(c.tick, c.name, c.script)...)
 	}
+
 	for _, c := range cases {
 		etcdtest.ReceiveWithin(t, c.ended, time.Minute+soon)
 		require.Equal(t, c.status, c.process.status(t))
-		require.Regexp(t, "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running", c.all(t))
+		advice := "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* -leave-running"
+		require.Regexp(t, advice, c.all(t))
+
 		if c.tick != "" {
 			expect(t, 2, "has never succeeded, failing since", "check", c.name)
 		}
@@ -92,8 +117,10 @@ func TestFinished_Tick(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
-	p := start(t, machines, "run", "-once", "2024-05-01", name, "--", "sh", "-c", `trap 'exit 0' TERM; (trap '' TERM; echo ready; exec sleep 300) & wait`)
+	script := `trap 'exit 0' TERM; (trap '' TERM; echo ready; exec sleep 300) & wait`
+	p := start(t, machines, "run", "-once", "2024-05-01", name, "--", "sh", "-c", script)
 	p.awaitOutput(t, "ready")
+
 	require.NoError(t, p.Process.Signal(unix.SIGTERM))
 	require.Equal(t, 70, p.status(t))
 	require.Contains(t, p.all(t), "its background jobs had to be terminated")
@@ -114,23 +141,35 @@ func TestFinished_Guarded(t *testing.T) {
 		"killed":          {func(p *process) error { return p.Process.Kill() }, -1},
 		"stopped":         {func(p *process) error { return p.Process.Signal(unix.SIGSTOP) }, 74},
 		"without a guard": {func(p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, 70},
-		"partitioned":     {func(p *process) error { p.network.Swallow(); return nil }, 74},
+		"partitioned": {func(p *process) error {
+			p.network.Swallow()
+			return nil
+		}, 74},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n, l, name := etcdtest.NewNetwork(t, machines), newLife(t), etcdtest.NewName()
+			n := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			name := etcdtest.NewName()
 			t.Cleanup(func() { forget(t, name) })
-			p := start(t, n.Endpoints(), "run", "-ttl", "5s", "-every", "24h", name, "--", "sh", "-c", l.script()+"sleep 300 & exit 0")
+
+			script := l.script() + "sleep 300 & exit 0"
+			p := start(t, n.Endpoints(), "run", "-ttl", "5s", "-every", "24h", name, "--", "sh", "-c", script)
 			p.network = n
 			etcdtest.ReceiveWithin(t, l.began, soon)
-			etcdtest.EventuallyWithin(t, soon, "the command has exited", func() bool { return unix.Kill(l.shell, 0) == unix.ESRCH })
+			etcdtest.EventuallyWithin(t, soon, "the command has exited", func() bool {
+				return unix.Kill(l.shell, 0) == unix.ESRCH
+			})
 			overlap := rival(t, name, l)
+
 			require.NoError(t, c.fault(p))
 			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+
 			if what == "stopped" {
 				require.NoError(t, p.Process.Signal(unix.SIGCONT))
 			}
 			require.Equal(t, c.status, p.status(t))
+
 			p = start(t, machines, "get", name+"/.once")
 			require.Equal(t, 1, p.status(t), "an interrupted run must not record its tick")
 		})
@@ -141,21 +180,26 @@ func TestFinished_Guarded(t *testing.T) {
 // before another client acquires the lock.
 func TestKilled_ByName(t *testing.T) {
 	t.Parallel()
-	l, name := newLife(t), etcdtest.NewName()
+	l := newLife(t)
+	name := etcdtest.NewName()
 	script := executable(t, "#!/bin/bash\n"+l.script()+"sleep 300; true\n")
 	start(t, machines, "run", name, "--", script)
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	var named []int
-	etcdtest.EventuallyWithin(t, soon, "the script has started a child, and only the script and `locker run` match its name", func() bool {
+	what := "the script has started a child, and only the script and `locker run` match its name"
+	etcdtest.EventuallyWithin(t, soon, what, func() bool {
 		if len(l.processes()) != 2 {
 			return false
 		}
 		named = withArgument(t, script) // a forked child matches too, until it calls exec
 		return len(named) == 2
 	})
+
 	overlap := rival(t, name, l)
 	for _, pid := range named {
-		if err := unix.Kill(pid, unix.SIGKILL); err != unix.ESRCH { // killing one makes the other exit
+		err := unix.Kill(pid, unix.SIGKILL)
+		if err != unix.ESRCH { // killing one makes the other exit
 			require.NoError(t, err)
 		}
 	}
@@ -166,6 +210,7 @@ func TestKilled_ByName(t *testing.T) {
 func withArgument(t *testing.T, text string) (pids []int) {
 	files, err := filepath.Glob("/proc/[0-9]*/cmdline")
 	require.NoError(t, err)
+
 	for _, file := range files {
 		if line, _ := os.ReadFile(file); strings.Contains(string(line), text) {
 			var pid int
@@ -188,24 +233,36 @@ func TestOnce_Outage(t *testing.T) {
 		message string
 		again   string
 	}{
-		"short": {"60s", true, 0, "", ""},
-		"long":  {"5s", false, 69, "sh succeeded, but the tick may not have been recorded, so it may run again: etcd is not responding", "runs\n"},
+		"short": {ttl: "60s", heals: true},
+		"long": {
+			ttl:     "5s",
+			status:  69,
+			message: "sh succeeded, but the tick may not have been recorded, so it may run again: etcd is not responding",
+			again:   "runs\n",
+		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n, name, end := etcdtest.NewNetwork(t, machines), etcdtest.NewName(), filepath.Join(t.TempDir(), "end")
+			n := etcdtest.NewNetwork(t, machines)
+			name := etcdtest.NewName()
+			end := filepath.Join(t.TempDir(), "end")
 			t.Cleanup(func() { forget(t, name) })
-			p := start(t, n.Endpoints(), "--command-timeout", "1s", "run", "-ttl", c.ttl, "-once", "2024-05-01", name, "--",
-				"sh", "-c", `echo ready; until [ -e "$0" ]; do sleep 0.05; done`, end)
+
+			script := `echo ready; until [ -e "$0" ]; do sleep 0.05; done`
+			p := start(t, n.Endpoints(), "--command-timeout", "1s",
+				"run", "-ttl", c.ttl, "-once", "2024-05-01", name, "--", "sh", "-c", script, end)
 			p.awaitOutput(t, "ready")
+
 			n.Swallow()
 			require.NoError(t, os.WriteFile(end, nil, 0o600))
 			if c.heals {
 				time.Sleep(3 * time.Second) // the length of the outage
 				n.Heal()
 			}
+
 			require.Equal(t, c.status, p.status(t))
 			require.Contains(t, p.all(t), c.message)
+
 			again := start(t, machines, "run", "-once", "2024-05-01", name, "--", "echo", "runs")
 			require.Zero(t, again.status(t))
 			require.Equal(t, c.again, again.all(t))
@@ -217,18 +274,24 @@ func TestOnce_Outage(t *testing.T) {
 // ignored signal, its command ignores that signal too.
 func TestSignals_Background(t *testing.T) {
 	t.Parallel()
-	for ignored, sent := range map[string][]unix.Signal{"HUP": {unix.SIGHUP}, "INT": {unix.SIGINT}, "INT HUP": {unix.SIGINT, unix.SIGHUP}} {
+	for ignored, sent := range map[string][]unix.Signal{
+		"HUP":     {unix.SIGHUP},
+		"INT":     {unix.SIGINT},
+		"INT HUP": {unix.SIGINT, unix.SIGHUP},
+	} {
 		t.Run(ignored, func(t *testing.T) {
 			t.Parallel()
 			end := filepath.Join(t.TempDir(), "end")
-			p := launch(t, exec.Command("sh", "-c", `trap '' `+ignored+`; exec "$0" run "$1" -- sh -c '
-				for s in $1; do kill -s $s $$; done; echo ready; until [ -e "$0" ]; do sleep 0.05; done; echo unharmed' "$2" "$3"`,
-				program, etcdtest.NewName(), end, ignored), machines)
+			script := `trap '' ` + ignored + `; exec "$0" run "$1" -- sh -c '
+				for s in $1; do kill -s $s $$; done; echo ready; until [ -e "$0" ]; do sleep 0.05; done; echo unharmed' "$2" "$3"`
+			p := launch(t, exec.Command("sh", "-c", script, program, etcdtest.NewName(), end, ignored), machines)
 			p.awaitOutput(t, "ready")
+
 			for _, s := range sent {
 				require.NoError(t, p.Process.Signal(s))
 			}
 			require.NoError(t, os.WriteFile(end, nil, 0o600))
+
 			require.Zero(t, p.status(t))
 			require.Contains(t, p.all(t), "unharmed")
 		})

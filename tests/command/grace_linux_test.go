@@ -6,9 +6,10 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // fullPipe returns a pipe whose buffer is full, so that writes block until the test reads from it.
@@ -20,6 +21,7 @@ func fullPipe(t *testing.T) (r, w *os.File) {
 		r.Close()
 		w.Close()
 	})
+
 	size, err := unix.FcntlInt(w.Fd(), unix.F_GETPIPE_SZ, 0)
 	require.NoError(t, err)
 	_, err = w.Write(make([]byte, size))
@@ -38,15 +40,20 @@ func TestGrace_NobodyReads(t *testing.T) {
 			if what == "a closed pipe" {
 				r.Close()
 			}
-			n, l, told := etcdtest.NewNetwork(t, machines), newLife(t), filepath.Join(t.TempDir(), "told")
+
+			n := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			told := filepath.Join(t.TempDir(), "told")
 			cmd := exec.Command(program, "run", "-ttl", "5s", etcdtest.NewName(), "--", "sh", "-c",
 				l.script()+"exec 2>/dev/null; trap '>"+told+"; exit' TERM; while :; do sleep 0.05; done")
 			cmd.Stdout, cmd.Stderr = w, w
 			p := launch(t, cmd, n.Endpoints())
 			etcdtest.ReceiveWithin(t, l.began, soon)
+
 			n.Swallow()
 			etcdtest.ReceiveWithin(t, l.over, soon)
 			require.FileExists(t, told)
+
 			w.Close()
 			p.output.read(r)
 			require.Equal(t, 74, p.status(t))
@@ -58,13 +65,16 @@ func TestGrace_NobodyReads(t *testing.T) {
 // responding again.
 func TestGrace_NoReprieve(t *testing.T) {
 	t.Parallel()
-	n, l := etcdtest.NewNetwork(t, machines), newLife(t)
+	n := etcdtest.NewNetwork(t, machines)
+	l := newLife(t)
 	p := start(t, n.Endpoints(), "run", "-ttl", "5s", "-grace", "2s", etcdtest.NewName(), "--", "sh", "-c",
 		l.script()+"trap 'echo told' TERM; while :; do sleep 0.05; done")
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	n.Swallow()
 	p.awaitOutput(t, "told")
 	n.Heal()
+
 	etcdtest.ReceiveWithin(t, l.over, soon)
 	require.Equal(t, 74, p.status(t))
 	require.Contains(t, p.all(t), "not renewed in time")

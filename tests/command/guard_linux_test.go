@@ -8,9 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // If the guard is killed or crashes, the command is killed too, because nothing would be left to
@@ -20,11 +21,14 @@ func TestGuard_Killed(t *testing.T) {
 	for _, s := range []unix.Signal{unix.SIGKILL, unix.SIGSEGV} {
 		t.Run(s.String(), func(t *testing.T) {
 			t.Parallel()
-			l, name := newLife(t), etcdtest.NewName()
+			l := newLife(t)
+			name := etcdtest.NewName()
 			p := start(t, machines, "run", name, "--", "sh", "-c", l.script()+"setsid sleep 300")
 			etcdtest.ReceiveWithin(t, l.began, soon)
 			overlap := rival(t, name, l)
+
 			require.NoError(t, unix.Kill(guardOf(t, p), s))
+
 			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			require.Equal(t, 70, p.status(t))
 			require.Contains(t, p.all(t), "its guard process died")
@@ -35,8 +39,10 @@ func TestGuard_Killed(t *testing.T) {
 // `locker run` resumes a guard that has been stopped with SIGSTOP.
 func TestGuard_Stopped(t *testing.T) {
 	t.Parallel()
-	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", "trap 'exit 5' USR1; echo ready; while :; do sleep 0.05; done")
+	script := "trap 'exit 5' USR1; echo ready; while :; do sleep 0.05; done"
+	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", script)
 	p.awaitOutput(t, "ready")
+
 	require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGSTOP))
 	require.NoError(t, p.Process.Signal(unix.SIGUSR1))
 	require.Equal(t, 5, p.status(t))
@@ -46,11 +52,14 @@ func TestGuard_Stopped(t *testing.T) {
 func TestGuard_SparesOthers(t *testing.T) {
 	t.Parallel()
 	l := newLife(t)
-	p := launch(t, shell(l.script()+`sleep 300 & exec 3>&-; exec "$0" run "$1" -- sleep 300`, program, etcdtest.NewName()), machines)
+	script := l.script() + `sleep 300 & exec 3>&-; exec "$0" run "$1" -- sleep 300`
+	p := launch(t, shell(script, program, etcdtest.NewName()), machines)
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
 	require.Equal(t, 70, p.status(t))
 	require.True(t, l.executes())
+
 	for _, pid := range l.processes() {
 		require.NoError(t, unix.Kill(pid, unix.SIGKILL))
 	}
@@ -60,8 +69,10 @@ func TestGuard_SparesOthers(t *testing.T) {
 func TestGuard_Files(t *testing.T) {
 	t.Parallel()
 	files := `ls /proc/self/fd | tr '\n' ' '; cat <&5`
-	p := launch(t, shell(`exec 5<<<"it reads"; eval "$2"; exec 5<<<"it reads"; exec "$0" run "$1" -- bash -c "$2"`, program, etcdtest.NewName(), files), machines)
+	script := `exec 5<<<"it reads"; eval "$2"; exec 5<<<"it reads"; exec "$0" run "$1" -- bash -c "$2"`
+	p := launch(t, shell(script, program, etcdtest.NewName(), files), machines)
 	require.Zero(t, p.status(t))
+
 	lines := strings.Split(p.all(t), "\n")
 	require.Len(t, lines, 3)
 	require.Contains(t, lines[0], "it reads")
@@ -73,6 +84,7 @@ func TestGuard_Deadline(t *testing.T) {
 	t.Parallel()
 	var now unix.Timespec
 	require.NoError(t, unix.ClockGettime(unix.CLOCK_BOOTTIME, &now))
+
 	for what, c := range map[string]struct {
 		deadlines []int64
 		prints    string
@@ -86,16 +98,22 @@ func TestGuard_Deadline(t *testing.T) {
 			t.Parallel()
 			sockets, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 			require.NoError(t, err)
-			parent, child := os.NewFile(uintptr(sockets[0]), "parent"), os.NewFile(uintptr(sockets[1]), "child")
+			parent := os.NewFile(uintptr(sockets[0]), "parent")
+			child := os.NewFile(uintptr(sockets[1]), "child")
 			defer parent.Close()
+
 			guard := exec.Command(program, "guard-of-run", "3")
 			guard.ExtraFiles = []*os.File{child}
 			p := launch(t, guard, nil)
 			child.Close()
+
+			// The guard reads -leave-running and the number of arguments, then the arguments, and
+			// then orders. These orders have only a deadline.
 			fmt.Fprintf(parent, "false 3\n%q\n%q\n%q\n", "sh", "-c", "echo begun\nexit 5")
 			for _, deadline := range c.deadlines {
 				fmt.Fprintln(parent, deadline, 0, 0)
 			}
+
 			require.Equal(t, c.status, p.status(t))
 			require.Equal(t, c.prints, p.all(t))
 		})

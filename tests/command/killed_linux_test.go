@@ -9,9 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // guardOf waits for a `locker run` process to start its guard, and returns the guard's PID.
@@ -19,7 +20,8 @@ func guardOf(t *testing.T, p *process) (pid int) {
 	t.Helper()
 	etcdtest.EventuallyWithin(t, soon, "the guard has started", func() bool {
 		for _, child := range childrenOf(p) {
-			if cmdline, _ := os.ReadFile("/proc/" + child + "/cmdline"); strings.Contains(string(cmdline), "guard-of-run") {
+			cmdline, _ := os.ReadFile("/proc/" + child + "/cmdline")
+			if strings.Contains(string(cmdline), "guard-of-run") {
 				pid, _ = strconv.Atoi(child)
 			}
 		}
@@ -59,11 +61,14 @@ func TestKilled(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
 			n := etcdtest.NewNetwork(t, machines)
-			l, name := newLife(t), etcdtest.NewName()
+			l := newLife(t)
+			name := etcdtest.NewName()
+
 			p := start(t, n.Endpoints(), "run", "-ttl", "5s", name, "--", "sh", "-c", c.command(l))
 			p.network = n
 			etcdtest.ReceiveWithin(t, l.began, soon)
 			overlap := rival(t, name, l)
+
 			c.fault(t, p)
 			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 		})
@@ -89,6 +94,7 @@ func TestKilled_Message(t *testing.T) {
 		require.Equal(t, c.status, p.status(t), script)
 		require.Equal(t, c.message, p.all(t), script)
 	}
+
 	p := hold(t, etcdtest.NewName())
 	require.NoError(t, p.Process.Signal(unix.SIGQUIT))
 	require.Equal(t, 128+3, p.status(t))
@@ -107,22 +113,28 @@ func TestKilled_Hangs(t *testing.T) {
 	if err := os.Mkdir(group, 0o700); err != nil {
 		t.Skip(err)
 	}
-	state := func(text string) error { return os.WriteFile(group+"/freezer.state", []byte(text), 0o600) }
+	setState := func(text string) error { return os.WriteFile(group+"/freezer.state", []byte(text), 0o600) }
 	t.Cleanup(func() {
-		require.NoError(t, state("THAWED"))
+		require.NoError(t, setState("THAWED"))
 		etcdtest.EventuallyWithin(t, soon, "the group is empty", func() bool { return os.Remove(group) == nil })
 	})
+
 	name := etcdtest.NewName()
-	p := start(t, machines, "run", "-ttl", "5", name, "--", "sh", "-c", "echo $$ >"+group+"/cgroup.procs; echo ready; sleep 300")
+	script := "echo $$ >" + group + "/cgroup.procs; echo ready; sleep 300"
+	p := start(t, machines, "run", "-ttl", "5", name, "--", "sh", "-c", script)
 	p.awaitOutput(t, "ready")
-	require.NoError(t, state("FROZEN"))
+
+	require.NoError(t, setState("FROZEN"))
 	_, err := etcdtest.Connect(t, machines).Delete(t.Context(), name)
 	require.NoError(t, err)
+
 	p.awaitOutput(t, "waiting for processes that are stuck in the kernel")
 	require.Regexp(t, `survived SIGKILL: \d+ \(sh\)`, p.output.String())
 	require.Equal(t, 74, p.status(t))
-	require.NoError(t, state("THAWED")) // the frozen processes keep the output open
-	require.Regexp(t, `gave up on processes that are stuck in the kernel and may still complete a write: \d+ \(sh\)`, p.all(t))
+
+	require.NoError(t, setState("THAWED")) // the frozen processes keep the output open
+	gaveUp := `gave up on processes that are stuck in the kernel and may still complete a write: \d+ \(sh\)`
+	require.Regexp(t, gaveUp, p.all(t))
 }
 
 // childrenOf returns the PIDs of p's children.
@@ -156,11 +168,15 @@ func TestStopped_AtTheStart(t *testing.T) {
 	for range 6 {
 		t.Run("", func(t *testing.T) {
 			t.Parallel()
-			l, name := newLife(t), etcdtest.NewName()
+			l := newLife(t)
+			name := etcdtest.NewName()
 			p := start(t, machines, "run", "-ttl", "5s", name, "--", "sh", "-c", stubborn(l))
+
 			awaitChildren(t, p, 1) // the guard
 			require.NoError(t, p.Process.Signal(unix.SIGSTOP))
-			require.False(t, etcdtest.ReceiveWithin(t, rival(t, name, l), soon))
+			overlap := rival(t, name, l)
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+
 			require.NoError(t, p.Process.Signal(unix.SIGCONT))
 			require.Equal(t, 74, p.status(t))
 		})
@@ -173,13 +189,17 @@ func TestKilled_SSH(t *testing.T) {
 	t.Parallel()
 	ssh := filepath.Join(t.TempDir(), "ssh")
 	require.NoError(t, os.WriteFile(ssh, []byte("#!/bin/sh\necho ready; exec sleep 300"), 0o700))
+
 	for _, flag := range []string{"-t", "-tt"} {
 		name := etcdtest.NewName()
 		p := start(t, machines, "run", "-ttl", "5", name, "--", ssh, flag, "db-2", "backup")
 		p.awaitOutput(t, "ready")
+
 		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), name)
 		require.NoError(t, err)
+
 		require.Equal(t, 74, p.status(t))
-		require.Equal(t, flag == "-t", strings.Contains(p.all(t), "the remote command may still be running; use ssh -tt to prevent this"))
+		warned := strings.Contains(p.all(t), "the remote command may still be running; use ssh -tt to prevent this")
+		require.Equal(t, flag == "-t", warned)
 	}
 }

@@ -24,6 +24,7 @@ func TestOnce(t *testing.T) {
 		status = p.status(t)
 		return strings.TrimSpace(p.all(t)), status
 	}
+
 	output, status := run("2024-05-01T12:00Z", "echo fails; exit 3")
 	require.Equal(t, "fails", output)
 	require.Equal(t, 3, status)
@@ -42,9 +43,13 @@ func TestOnce(t *testing.T) {
 	output, status = run("2024-05-01T14:00:00+02:00", "echo runs")
 	require.Empty(t, output)
 	require.Zero(t, status)
+
 	output, status = run("2024-04-30", "echo runs")
-	require.Regexp(t, "^locker: "+name+" already ran for tick 2024-05-01T.*, which is later than 2024-04-30T.*; to run it again, omit -once$", output)
+	skipped := "^locker: " + name + " already ran for tick 2024-05-01T.*, " +
+		"which is later than 2024-04-30T.*; to run it again, omit -once$"
+	require.Regexp(t, skipped, output)
 	require.Zero(t, status)
+
 	output, _ = run("2024-05-02", "echo runs")
 	require.Equal(t, "runs", output)
 }
@@ -58,7 +63,8 @@ func TestOnce_Number(t *testing.T) {
 		{"2024-05-01", "runs\n"},
 		{"9", "runs\n"},
 		{"10", "runs\n"},
-		{"9", "locker: " + name + " already ran for tick 10, which is later than 9; to run it again, omit -once; if the recorded tick is wrong, forget the job: " + forceRelease() + "\"" + name + "/.once\"\n"},
+		{"9", "locker: " + name + " already ran for tick 10, which is later than 9; to run it again, omit -once; " +
+			"if the recorded tick is wrong, forget the job: " + forceRelease() + "\"" + name + "/.once\"\n"},
 		{"10", "locker: " + name + " already ran for tick 10; to run it again, omit -once\n"},
 		{"2024-05-01", "runs\n"},
 	} {
@@ -74,7 +80,12 @@ func TestOnce_Week(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
-	for _, c := range []struct{ week, prints string }{{"52", "^runs\n$"}, {"53", "^runs\n$"}, {"53", "^$"}, {"01", "^locker: .* already ran for tick 53, .*, so use -every or a date instead of a week or day number; to run it again, .*\n$"}} {
+	for _, c := range []struct{ week, prints string }{
+		{"52", "^runs\n$"},
+		{"53", "^runs\n$"},
+		{"53", "^$"},
+		{"01", "^locker: .* already ran for tick 53, .*, so use -every or a date instead of a week or day number; to run it again, .*\n$"},
+	} {
 		p := start(t, machines, "run", "-once", c.week, name, "--", "echo", "runs")
 		require.Zero(t, p.status(t))
 		require.Regexp(t, c.prints, p.all(t), c.week)
@@ -85,9 +96,11 @@ func TestOnce_Week(t *testing.T) {
 func lastRun(t *testing.T, name string, tick, began time.Time) {
 	t.Helper()
 	t.Cleanup(func() { forget(t, name) })
+
 	at := began.UTC().Format(time.RFC3339)
-	_, err := etcdtest.Connect(t, machines).Txn(t.Context()).Then(
-		clientv3.OpPut(name+"/.once", tick.UTC().Format(time.RFC3339)), clientv3.OpPut(name+"/.once/run", at+" "+at+" db-1:1")).Commit()
+	putTick := clientv3.OpPut(name+"/.once", tick.UTC().Format(time.RFC3339))
+	putRun := clientv3.OpPut(name+"/.once/run", at+" "+at+" db-1:1")
+	_, err := etcdtest.Connect(t, machines).Txn(t.Context()).Then(putTick, putRun).Commit()
 	require.NoError(t, err)
 }
 
@@ -110,13 +123,17 @@ func TestOnce_Hangs(t *testing.T) {
 	lastRun(t, name, time.Now(), time.Now())
 	hold(t, "-value", "db-3:99", name)
 	run := []string{"run", "-every", "24h", "-try", "-busy-status", "0", name, "--", "true"}
+
 	p := start(t, machines, run...)
 	require.Zero(t, p.status(t))
 	require.Empty(t, p.all(t))
+
 	lastRun(t, name, time.Now().Add(-72*time.Hour), time.Now().Add(-71*time.Hour))
 	p = start(t, machines, run...)
 	require.Zero(t, p.status(t))
-	require.Regexp(t, "^locker: "+name+" is held by db-3:99; the holder may be hung, and the job is overdue: it last succeeded at .* by db-1:1\n$", p.all(t))
+	overdue := "^locker: " + name + " is held by db-3:99; " +
+		"the holder may be hung, and the job is overdue: it last succeeded at .* by db-1:1\n$"
+	require.Regexp(t, overdue, p.all(t))
 }
 
 // Today's date is a valid tick in every time zone, and it is the same tick that -every 24h uses.
@@ -132,12 +149,14 @@ func TestOnce_Today(t *testing.T) {
 			require.Zero(t, p.status(t))
 			return p.all(t)
 		}
+
 		location, err := time.LoadLocation(zone)
 		require.NoError(t, err)
 		began := time.Now().In(location).Day()
+
 		require.Equal(t, "runs\n", run("-once", "$(date +%F)"))
 		again := run("-every", "24h")
-		if began == time.Now().In(location).Day() {
+		if began == time.Now().In(location).Day() { // unless midnight has passed
 			require.Empty(t, again)
 		}
 	}
@@ -152,9 +171,20 @@ func TestOnce_Zone(t *testing.T) {
 		status int
 		prints string
 	}{
-		"XXX-14":     {{"-once $(date +%F)", 0, "runs\n"}, {"-once $(TZ=XXX+10 date +%F)", 0, ""}},
-		"XXX+12":     {{"-once $(date +%F)", 0, "runs\n"}, {"-once $(date +%F)", 0, ""}},
-		"Asia/Tokio": {{"-every 24h", 64, `TZ="Asia/Tokio"`}, {"-once 2024-05-01", 64, `TZ="Asia/Tokio"`}, {"-every 10m", 0, "runs\n"}, {"", 0, "runs\n"}},
+		"XXX-14": {
+			{"-once $(date +%F)", 0, "runs\n"},
+			{"-once $(TZ=XXX+10 date +%F)", 0, ""},
+		},
+		"XXX+12": {
+			{"-once $(date +%F)", 0, "runs\n"},
+			{"-once $(date +%F)", 0, ""},
+		},
+		"Asia/Tokio": {
+			{"-every 24h", 64, `TZ="Asia/Tokio"`},
+			{"-once 2024-05-01", 64, `TZ="Asia/Tokio"`},
+			{"-every 10m", 0, "runs\n"},
+			{"", 0, "runs\n"},
+		},
 	} {
 		t.Run(zone, func(t *testing.T) {
 			t.Parallel()
@@ -164,6 +194,7 @@ func TestOnce_Zone(t *testing.T) {
 				cmd := shell(`exec "$0" run `+c.args+` "$1" -- echo runs`, program, name)
 				cmd.Env = []string{"TZ=" + zone}
 				p := launch(t, cmd, machines)
+
 				require.Equal(t, c.status, p.status(t), c.args)
 				require.Contains(t, p.all(t), c.prints)
 				require.Equal(t, c.prints == "runs\n", strings.Contains(p.all(t), "runs"))
@@ -181,7 +212,12 @@ func TestOnce_Clock(t *testing.T) {
 		tick   string
 		status int
 		prints string
-	}{{"2024-05-01", 0, "runs\n"}, {"1970-01-01", 64, "check this host's clock"}, {"1970-05-01T00:00Z", 64, "check this host's clock"}, {"2024-05-01", 0, ""}} {
+	}{
+		{"2024-05-01", 0, "runs\n"},
+		{"1970-01-01", 64, "check this host's clock"},
+		{"1970-05-01T00:00Z", 64, "check this host's clock"},
+		{"2024-05-01", 0, ""},
+	} {
 		p := start(t, machines, "run", "-once", c.tick, name, "--", "echo", "runs")
 		require.Equal(t, c.status, p.status(t), c.tick)
 		require.Contains(t, p.all(t), c.prints)
@@ -192,11 +228,13 @@ func TestOnce_Clock(t *testing.T) {
 // Client.Once and the CLI share a job's ticks.
 func TestOnce_Library(t *testing.T) {
 	t.Parallel()
-	name, tick := etcdtest.NewName(), time.Date(2024, 5, 1, 12, 0, 0, 0, time.UTC)
+	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
+	tick := time.Date(2024, 5, 1, 12, 0, 0, 0, time.UTC)
 	c, err := locker.New(machines, 5, 15, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
+
 	once := func(tick time.Time) bool {
 		ran, err := c.Once(t.Context(), name, "library", tick, func(context.Context, int64) error { return nil })
 		require.NoError(t, err)
@@ -207,6 +245,7 @@ func TestOnce_Library(t *testing.T) {
 		require.Zero(t, p.status(t))
 		return p.all(t)
 	}
+
 	require.True(t, once(tick))
 	require.Empty(t, command(tick))
 	require.Equal(t, "runs\n", command(tick.Add(time.Minute)))
@@ -216,17 +255,20 @@ func TestOnce_Library(t *testing.T) {
 // With -every, a job runs once per interval.
 func TestOnce_Every(t *testing.T) {
 	t.Parallel()
-	name, ran := etcdtest.NewName(), 0
+	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
+
 	began := time.Now()
+	ran := 0
 	for range 3 {
 		p := start(t, machines, "run", "-every", "24h", name, "--", "echo", "runs")
 		require.Zero(t, p.status(t))
 		ran += strings.Count(p.all(t), "runs")
 	}
+
 	again := start(t, machines, "run", "-verbose", "-every", "24h", name, "--", "true")
 	require.Zero(t, again.status(t))
-	if began.YearDay() == time.Now().YearDay() {
+	if began.YearDay() == time.Now().YearDay() { // unless midnight has passed
 		require.Equal(t, 1, ran)
 		require.Regexp(t, "; to run it again, omit -every\n$", again.all(t))
 	}
@@ -241,6 +283,7 @@ func TestOnce_ForeignKey(t *testing.T) {
 	for _, value := range []string{"mine", time.Now().Add(3 * time.Hour).UTC().Format(time.RFC3339Nano)} {
 		_, err := etcdtest.Connect(t, machines).Put(t.Context(), name+"/.once", value)
 		require.NoError(t, err)
+
 		p := start(t, machines, "run", "-every", "1m", name, "--", "echo", "runs")
 		require.Equal(t, 70, p.status(t))
 		require.Contains(t, p.all(t), name+"/.once")
@@ -267,7 +310,8 @@ func TestOnce_ZeroTimeouts(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	t.Cleanup(func() { forget(t, name) })
-	p := start(t, machines, "run", "-command-timeout", "0", "-dial-timeout", "-1s", "-every", "24h", name, "--", "echo", "runs")
+	p := start(t, machines, "run", "-command-timeout", "0", "-dial-timeout", "-1s", "-every", "24h", name, "--",
+		"echo", "runs")
 	require.Zero(t, p.status(t))
 	require.Equal(t, "runs\n", p.all(t))
 	require.Zero(t, start(t, machines, "check", "-command-timeout", "0", name).status(t))

@@ -4,8 +4,9 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // In `locker run NAME -- pg_dump >db.sql`, the shell truncates the file even if the command doesn't
@@ -16,6 +17,7 @@ func TestEmptiedOutput(t *testing.T) {
 	t.Cleanup(func() { forget(t, done) })
 	require.Zero(t, start(t, machines, "run", "-once", "2020-02-03", done, "--", "true").status(t))
 	hold(t, busy)
+
 	for script, emptied := range map[string]bool{
 		`"$0" run -once 2020-02-03 "$1" -- echo dump >"$3"`:                      true,
 		`"$0" run -try -busy-status 0 "$2" -- echo dump >"$3"`:                   true,
@@ -34,9 +36,11 @@ func TestEmptiedOutput(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "db.sql")
 		p := launch(t, shell(script, program, done, busy, file), machines)
 		require.Zero(t, p.status(t), script)
+
 		if emptied {
-			require.Equal(t, "locker: the command did not run, but the shell's redirection already truncated "+file+"; "+
-				"to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'\n", p.all(t), script)
+			warning := "locker: the command did not run, but the shell's redirection already truncated " + file + "; " +
+				"to avoid this, redirect inside the command: -- sh -c 'COMMAND >FILE'\n"
+			require.Equal(t, warning, p.all(t), script)
 		} else {
 			require.Empty(t, p.all(t), script)
 		}
@@ -49,6 +53,7 @@ func TestOutput_Full(t *testing.T) {
 	name := etcdtest.NewName()
 	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
 	require.NoError(t, err)
+
 	for _, args := range []string{"list", "get", "release -force"} {
 		p := launch(t, shell(`exec "$0" `+args+` "$1" >/dev/full`, program, name), machines)
 		require.Equal(t, 70, p.status(t), args)

@@ -8,15 +8,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
-	"github.com/PumpkinSeed/locker/internal/syncutil"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"golang.org/x/sys/unix"
-)
 
-const trials = 20
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
 
 // stubborn returns a script that ignores SIGTERM and has a background child.
 func stubborn(l *life) string { return l.script() + "trap '' TERM; sleep 300 & sleep 300" }
@@ -26,9 +25,12 @@ func stubborn(l *life) string { return l.script() + "trap '' TERM; sleep 300 & s
 // do so at least once.
 func TestPartition(t *testing.T) {
 	t.Parallel()
+	const trials = 20
 	const ttl = 5 * time.Second
+	faults := []string{"both ways", "responses delivered late", "slow responses, then none"}
 	session, err := concurrency.NewSession(etcdtest.Connect(t, machines))
 	require.NoError(t, err)
+
 	var both atomic.Int32 // trials in which etcdctl's command overlapped with the next holder
 	var running sync.WaitGroup
 	for i := range trials {
@@ -36,21 +38,24 @@ func TestPartition(t *testing.T) {
 		t.Cleanup(n.Heal)
 		ours, theirs := newLife(t), newLife(t)
 		name := etcdtest.NewName()
+
 		p := start(t, n.Endpoints(), "run", "-ttl", ttl.String(), name, "--", "sh", "-c", stubborn(ours))
 		e := etcdctl(t, n.Endpoints(), "lock", "--ttl", "5", name+"-etcdctl", "--", "sh", "-c", stubborn(theirs))
 		t.Cleanup(func() { unix.Kill(-e.Process.Pid, unix.SIGKILL) })
 		etcdtest.ReceiveWithin(t, ours.began, soon)
 		etcdtest.ReceiveWithin(t, theirs.began, soon)
 		overlap := rival(t, name, ours)
+
 		running.Go(func() { // spreads the faults over three keepalive intervals
 			time.Sleep(ttl * time.Duration(i) / trials)
-			fault := etcdtest.Partitions[[]string{"both ways", "responses delivered late", "slow responses, then none"}[i%3]]
+			fault := etcdtest.Partitions[faults[i%len(faults)]]
 			fault(n, ttl)
 		})
 		running.Go(func() {
 			ctx, cancel := context.WithTimeout(t.Context(), soon)
 			defer cancel()
-			if assert.NoError(t, concurrency.NewMutex(session, name+"-etcdctl").Lock(ctx)) && !syncutil.Closed(theirs.over) {
+			err := concurrency.NewMutex(session, name+"-etcdctl").Lock(ctx)
+			if assert.NoError(t, err) && !syncutil.Closed(theirs.over) {
 				both.Add(1)
 			}
 		})
@@ -65,6 +70,7 @@ func TestPartition(t *testing.T) {
 		})
 	}
 	running.Wait()
+
 	t.Logf("etcdctl lock: the command overlapped with the next holder in %d of %d trials", both.Load(), trials)
 	require.NotZero(t, both.Load(), "etcdctl lock never overlapped, so these faults prove nothing")
 }
@@ -73,12 +79,15 @@ func TestPartition(t *testing.T) {
 func TestPartition_Grace(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
-	l, name := newLife(t), etcdtest.NewName()
+	l := newLife(t)
+	name := etcdtest.NewName()
 	p := start(t, n.Endpoints(), "run", "-ttl", "6s", "-grace", "2s", name, "--", "sh", "-c",
 		l.script()+"trap 'sleep 1.2; echo stopped in order; exit 0' TERM; while :; do sleep 0.05; done")
 	etcdtest.ReceiveWithin(t, l.began, soon)
 	overlap := rival(t, name, l)
+
 	n.Swallow()
+
 	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 	require.Equal(t, 74, p.status(t))
 	require.Contains(t, p.all(t), "stopped in order")
@@ -88,12 +97,15 @@ func TestPartition_Grace(t *testing.T) {
 func TestPartition_Short(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
-	l, name := newLife(t), etcdtest.NewName()
+	l := newLife(t)
+	name := etcdtest.NewName()
 	p := start(t, n.Endpoints(), "run", "-ttl", "15s", name, "--", "sh", "-c", l.script()+"sleep 10; echo undisturbed")
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	n.Swallow()
 	time.Sleep(2 * time.Second) // the length of the partition
 	n.Heal()
+
 	require.Zero(t, p.status(t))
 	require.Equal(t, "undisturbed", strings.TrimSpace(p.all(t)))
 }
@@ -110,8 +122,10 @@ func TestPartition_AtTheEnd(t *testing.T) {
 			p := start(t, n.Endpoints(), "run", "-ttl", ttl, etcdtest.NewName(), "--", "sh", "-c",
 				"trap 'exit 3' USR1; "+l.script()+"while :; do sleep 0.05; done")
 			etcdtest.ReceiveWithin(t, l.began, soon)
+
 			n.Swallow()
 			require.NoError(t, p.Process.Signal(unix.SIGUSR1))
+
 			require.Equal(t, 3, p.status(t))
 			require.Contains(t, p.all(t), "the locks stay held until their lease expires")
 		})

@@ -1,6 +1,7 @@
 package command
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -10,18 +11,35 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
+// loginAs returns a function that starts `locker` with the given USER:PASSWORD.
+func loginAs(t *testing.T, endpoints []string, credentials string) func(args ...string) *process {
+	login := []string{"--user", credentials, "--dial-timeout", "1m"}
+	return func(args ...string) *process {
+		t.Helper()
+		return start(t, endpoints, slices.Concat(login, args)...)
+	}
+}
+
+// rootConfig returns an etcd client configuration that logs in as root.
+func rootConfig(endpoints []string) clientv3.Config {
+	return clientv3.Config{Endpoints: endpoints, Username: "root", Password: etcdtest.PasswordOf("root")}
+}
+
 // If a password change causes the lock to be lost, `locker run` reports that cause.
 func TestPassword_Changed(t *testing.T) {
 	t.Parallel()
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
 	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
-	p := start(t, endpoints, "--user", "root:"+etcdtest.PasswordOf("root"), "--dial-timeout", "1m", "run", "job", "--", "sh", "-c", "echo ready; exec sleep 300")
+	asRoot := loginAs(t, endpoints, "root:"+etcdtest.PasswordOf("root"))
+	p := asRoot("run", "job", "--", "sh", "-c", "echo ready; exec sleep 300")
 	p.awaitOutput(t, "ready")
-	root, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Username: "root", Password: etcdtest.PasswordOf("root")})
+
+	root, err := clientv3.New(rootConfig(endpoints))
 	require.NoError(t, err)
 	defer root.Close()
 	_, err = root.UserChangePassword(t.Context(), "root", "new")
 	require.NoError(t, err)
+
 	require.Equal(t, 74, p.status(t))
 	require.Contains(t, p.all(t), "authentication failed")
 }
@@ -32,35 +50,45 @@ func TestPassword_Changed(t *testing.T) {
 func TestPassword_TickPermissions(t *testing.T) {
 	t.Parallel()
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
-	etcd, ctx := etcdtest.Connect(t, endpoints), t.Context()
-	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
+	etcd := etcdtest.Connect(t, endpoints)
+	ctx := t.Context()
+	must := func(_ any, err error) {
+		t.Helper()
+		require.NoError(t, err)
+	}
+
 	must(etcd.UserAdd(ctx, "cron", "secret"))
 	must(etcd.RoleAdd(ctx, "jobs"))
-	must(etcd.RoleGrantPermission(ctx, "jobs", "job", "", clientv3.PermissionType(clientv3.PermReadWrite)))
+	must(etcd.RoleGrantPermission(ctx, "jobs", "job", "", readWrite))
 	must(etcd.UserGrantRole(ctx, "cron", "jobs"))
 	etcdtest.EnableAuth(t, etcd, nil)
-	require.Zero(t, start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "run", "-try", "job", "--", "true").status(t))
-	p := start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "run", "-try", "-every", "24h", "job", "--", "true")
+	asCron := loginAs(t, endpoints, "cron:secret")
+
+	p := asCron("run", "-try", "job", "--", "true")
+	require.Zero(t, p.status(t))
+	p = asCron("run", "-try", "-every", "24h", "job", "--", "true")
 	require.Equal(t, 77, p.status(t))
 	require.Contains(t, p.all(t), "read job/.once: ")
 
-	root, err := clientv3.New(clientv3.Config{Endpoints: endpoints, Username: "root", Password: etcdtest.PasswordOf("root")})
+	root, err := clientv3.New(rootConfig(endpoints))
 	require.NoError(t, err)
 	defer root.Close()
-	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", clientv3.PermissionType(clientv3.PermRead)))
-	p = start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "run", "-once", "2024-05-01", "job", "--", "echo", "runs")
+	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", read))
+	p = asCron("run", "-once", "2024-05-01", "job", "--", "echo", "runs")
 	require.Equal(t, 77, p.status(t))
-	require.Contains(t, p.all(t), "runs\nlocker: echo succeeded, but the tick may not have been recorded, so it may run again: ")
+	require.Contains(t, p.all(t),
+		"runs\nlocker: echo succeeded, but the tick may not have been recorded, so it may run again: ")
 
-	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", clientv3.PermissionType(clientv3.PermReadWrite)))
+	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", readWrite))
 	// If etcd is busy, a run may have to join the queue.
-	must(root.RoleGrantPermission(ctx, "jobs", "job/.waiting/", clientv3.GetPrefixRangeEnd("job/.waiting/"), clientv3.PermissionType(clientv3.PermReadWrite)))
+	must(root.RoleGrantPermission(ctx, "jobs", "job/.waiting/", clientv3.GetPrefixRangeEnd("job/.waiting/"), readWrite))
 	for _, prints := range []string{"runs\n", ""} {
-		p := start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "run", "-once", "2024-05-01", "job", "--", "echo", "runs")
+		p := asCron("run", "-once", "2024-05-01", "job", "--", "echo", "runs")
 		require.Zero(t, p.status(t))
 		require.Equal(t, prints, p.all(t))
 	}
-	p = start(t, endpoints, "--user", "cron:secret", "--dial-timeout", "1m", "check", "job")
+
+	p = asCron("check", "job")
 	require.Contains(t, p.all(t), "no permission to read job/.once/run")
 }
 
@@ -71,10 +99,14 @@ func TestPassword_SlowLogin(t *testing.T) {
 	// With this bcrypt cost, a login takes half a second.
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=13"}}).Endpoints()
 	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
-	login := []string{"--user", "root:" + etcdtest.PasswordOf("root"), "--dial-timeout", "50ms", "--command-timeout", "250ms", "run"}
+	credentials := "root:" + etcdtest.PasswordOf("root")
+	login := []string{"--user", credentials, "--dial-timeout", "50ms", "--command-timeout", "250ms", "run"}
+
 	p := start(t, endpoints, append(login, "job", "--", "true")...)
 	require.Equal(t, 69, p.status(t))
-	require.Contains(t, p.all(t), "if many clients authenticate at the same time, increase --dial-timeout (currently 250ms)")
+	require.Contains(t, p.all(t),
+		"if many clients authenticate at the same time, increase --dial-timeout (currently 250ms)")
+
 	p = start(t, endpoints, append(login, "-wait", "5m", "job", "--", "true")...)
 	etcdtest.ReceiveWithin(t, p.ended, 3*time.Minute) // generous, for busy machines
 	require.Zero(t, p.status(t))

@@ -13,10 +13,14 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
+const (
+	read      = clientv3.PermissionType(clientv3.PermRead)
+	readWrite = clientv3.PermissionType(clientv3.PermReadWrite)
+)
+
 // Each subcommand works for a user who has only the permissions that docs/operations.md lists.
 func TestPermissions(t *testing.T) {
 	t.Parallel()
-	const read, readWrite = clientv3.PermissionType(clientv3.PermRead), clientv3.PermissionType(clientv3.PermReadWrite)
 	cases := []struct {
 		args   string
 		access clientv3.PermissionType
@@ -40,9 +44,16 @@ func TestPermissions(t *testing.T) {
 		{"list -clients locks/", read, "locks/*", "the holder"},
 		{"release -force locks/a", readWrite, "locks/a locks/a/.waiting/*", "the holder"},
 	}
+
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=4"}}).Endpoints()
-	etcd, ctx := etcdtest.Connect(t, endpoints), t.Context()
-	must := func(_ any, err error) { t.Helper(); require.NoError(t, err) }
+	etcd := etcdtest.Connect(t, endpoints)
+	ctx := t.Context()
+	must := func(_ any, err error) {
+		t.Helper()
+		require.NoError(t, err)
+	}
+
+	// Each case has its own user and role, which are named after its arguments.
 	for _, c := range cases {
 		must(etcd.UserAdd(ctx, c.args, "secret"))
 		must(etcd.RoleAdd(ctx, c.args))
@@ -57,7 +68,8 @@ func TestPermissions(t *testing.T) {
 		}
 	}
 	etcdtest.EnableAuth(t, etcd, nil)
-	holder, err := locker.NewFromConfig(ctx, clientv3.Config{Endpoints: endpoints, Username: "root", Password: etcdtest.PasswordOf("root")}, 6)
+
+	holder, err := locker.NewFromConfig(ctx, rootConfig(endpoints), 6)
 	require.NoError(t, err)
 	defer holder.Close()
 	require.Equal(t, locker.Success, holder.Lock("locks/a", "the holder", nil).Msg)
@@ -65,7 +77,9 @@ func TestPermissions(t *testing.T) {
 	require.NoError(t, err)
 
 	for _, c := range cases { // in order: check needs the job that ran, and release frees the lock
-		p := start(t, endpoints, append([]string{"--user", c.args + ":secret", "--dial-timeout", "1m"}, replace(strings.Fields(c.args), "TOKEN", fmt.Sprint(token))...)...)
+		asUser := loginAs(t, endpoints, c.args+":secret")
+		args := replace(strings.Fields(c.args), "TOKEN", fmt.Sprint(token))
+		p := asUser(args...)
 		p.awaitOutput(t, c.want)
 		if !strings.HasPrefix(c.args, "watch") {
 			require.Zero(t, p.status(t), c.args)

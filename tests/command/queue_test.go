@@ -8,17 +8,20 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // Concurrent runs with the same name each get a turn, and never overlap.
 func TestQueue(t *testing.T) {
 	t.Parallel()
 	const runs = 20
-	dir, name := t.TempDir(), etcdtest.NewName()
+	dir := t.TempDir()
+	name := etcdtest.NewName()
 	inside := `mkdir inside || { echo not alone; exit 1; }; echo $LOCKER_TOKEN >> tokens; rmdir inside`
+
 	var all []*process
 	for range runs {
 		all = append(all, start(t, machines, "run", name, "--", "sh", "-c", "cd "+dir+" && "+inside))
@@ -26,6 +29,7 @@ func TestQueue(t *testing.T) {
 	for _, p := range all {
 		require.Zero(t, p.status(t))
 	}
+
 	text, err := os.ReadFile(filepath.Join(dir, "tokens"))
 	require.NoError(t, err)
 	var tokens []int
@@ -41,11 +45,14 @@ func TestQueue(t *testing.T) {
 // Runs that list the same names in different orders don't deadlock, and each holds all its locks.
 func TestQueue_SeveralNames(t *testing.T) {
 	t.Parallel()
-	dir, a, b := t.TempDir(), etcdtest.NewName()+"-a", etcdtest.NewName()+"-b"
+	dir := t.TempDir()
+	a, b := etcdtest.NewName()+"-a", etcdtest.NewName()+"-b"
 	inside := `cd ` + dir + ` && mkdir inside && echo "$LOCKER_NAME $LOCKER_TOKEN" && rmdir inside`
+
 	for _, names := range [][]string{{a, b}, {b, a}, {a}, {b, a}, {a, b}} {
-		p := start(t, machines, append(append([]string{"run"}, names...), "--", "sh", "-c", inside)...)
-		t.Cleanup(func() {
+		args := slices.Concat([]string{"run"}, names, []string{"--", "sh", "-c", inside})
+		p := start(t, machines, args...)
+		t.Cleanup(func() { // so that all runs start before the test waits for any
 			require.Zero(t, p.status(t))
 			words := strings.Fields(p.all(t))
 			require.Len(t, words, 2*len(names))
@@ -57,15 +64,22 @@ func TestQueue_SeveralNames(t *testing.T) {
 // If a waiter's lease expires during an outage, it loses only its place in the queue.
 func TestQueue_Outage(t *testing.T) {
 	t.Parallel()
-	n, name, l := etcdtest.NewNetwork(t, machines), etcdtest.NewName(), newLife(t)
-	holder := start(t, machines, "run", name, "--", "sh", "-c", l.script()+"trap 'exit 0' USR1; while :; do sleep 0.05; done")
+	n := etcdtest.NewNetwork(t, machines)
+	name := etcdtest.NewName()
+	l := newLife(t)
+	script := l.script() + "trap 'exit 0' USR1; while :; do sleep 0.05; done"
+	holder := start(t, machines, "run", name, "--", "sh", "-c", script)
 	etcdtest.ReceiveWithin(t, l.began, soon)
-	p := start(t, n.Endpoints(), "--command-timeout", "1m", "run", "-ttl", "2s", "-value", "second", name, "--", "true")
+
+	p := start(t, n.Endpoints(), "--command-timeout", "1m",
+		"run", "-ttl", "2s", "-value", "second", name, "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"second"`)
+
 	n.Swallow()
 	awaitList(t, name, `"waiters":[]`)
 	n.Heal()
 	awaitList(t, name, `"waiters":[{"value":"second"`)
+
 	require.NoError(t, holder.Process.Signal(unix.SIGUSR1))
 	require.Zero(t, p.status(t))
 }
@@ -78,6 +92,7 @@ func TestQueue_LaterNames(t *testing.T) {
 	hold(t, name+"-b")
 	start(t, machines, "run", "-value", "second", name+"-a", name+"-b", name+"-c", "--", "true")
 	awaitList(t, name+"-b", `"waiters":[{"value":"second"`)
+
 	require.Equal(t, 75, start(t, machines, "run", "-try", name+"-a", "--", "true").status(t))
 	require.Zero(t, start(t, machines, "run", "-wait", "20", name+"-c", "--", "true").status(t))
 }
@@ -89,9 +104,11 @@ func TestQueue_Lost(t *testing.T) {
 	holder := hold(t, b)
 	p := start(t, machines, "run", "-verbose", "-ttl", "5", "-value", "second", a, b, "--", "echo", "it runs")
 	awaitList(t, b, `"waiters":[{"value":"second"`)
+
 	_, err := etcdtest.Connect(t, machines).Delete(t.Context(), a)
 	require.NoError(t, err)
 	p.awaitOutput(t, "retrying: ")
+
 	require.NoError(t, holder.Process.Signal(unix.SIGTERM))
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "it runs\n")
@@ -100,9 +117,11 @@ func TestQueue_Lost(t *testing.T) {
 // -wait acquires a lock that is released in time, and -try acquires one that is free.
 func TestQueue_WaitAndTry(t *testing.T) {
 	t.Parallel()
-	name, l := etcdtest.NewName(), newLife(t)
+	name := etcdtest.NewName()
+	l := newLife(t)
 	start(t, machines, "run", name, "--", "sh", "-c", l.script()+"sleep 1")
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	require.Zero(t, start(t, machines, "run", "-wait", "30s", name, "--", "true").status(t))
 	require.Zero(t, start(t, machines, "run", "-try", name, "--", "true").status(t))
 }

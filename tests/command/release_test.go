@@ -8,12 +8,23 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
+
+// deadHolder writes a lock whose lease is never renewed, and returns that lease. ttl is in seconds.
+func deadHolder(t *testing.T, etcd *clientv3.Client, name string, ttl int64) clientv3.LeaseID {
+	t.Helper()
+	lease, err := etcd.Grant(t.Context(), ttl)
+	require.NoError(t, err)
+	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
+	require.NoError(t, err)
+	return lease.ID
+}
 
 // Pressing Ctrl-C during `locker release -force` doesn't keep a dead holder's lock held for longer
 // than the holder's own lease.
@@ -21,21 +32,20 @@ func TestRelease_Interrupted(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	etcd := etcdtest.Connect(t, machines)
-	lease, err := etcd.Grant(t.Context(), 8) // never renewed
-	require.NoError(t, err)
-	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
-	require.NoError(t, err)
+	deadHolder(t, etcd, name, 8)
+
 	began := time.Now()
 	p := start(t, machines, "release", "-force", name)
 	awaitList(t, name, `"value":"locker release on `)
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
 	p.awaitOutput(t, "the release is already in progress")
+
 	c, err := locker.New(machines, 5, 60, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
 	require.NoError(t, c.LockWait(t.Context(), name, "next", nil).Err)
 	require.Less(t, time.Since(began), 14*time.Second, "the lock stayed held by the lease of `locker release`")
-	require.Equal(t, 130, p.status(t))
+	require.Equal(t, 128+2, p.status(t))
 	require.Contains(t, p.all(t), "it was taken away")
 }
 
@@ -46,11 +56,11 @@ func TestRelease_Hangup(t *testing.T) {
 	handled := make(chan os.Signal, 1) // so that locker doesn't inherit SIGHUP as ignored
 	signal.Notify(handled, unix.SIGHUP)
 	defer signal.Stop(handled)
-	name, etcd := etcdtest.NewName(), etcdtest.Connect(t, machines)
-	lease, err := etcd.Grant(t.Context(), 300)
-	require.NoError(t, err)
-	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
-	require.NoError(t, err)
+
+	name := etcdtest.NewName()
+	etcd := etcdtest.Connect(t, machines)
+	lease := deadHolder(t, etcd, name, 300)
+
 	cmd := exec.Command(program, "release", "-force", name)
 	cmd.Stdout = brokenPipe(t)
 	cmd.Stderr = cmd.Stdout
@@ -59,7 +69,8 @@ func TestRelease_Hangup(t *testing.T) {
 		awaitList(t, name, `"value":"locker release on `)
 		require.NoError(t, p.Process.Signal(unix.SIGHUP))
 	}
-	_, err = etcd.Revoke(t.Context(), lease.ID)
+
+	_, err := etcd.Revoke(t.Context(), lease)
 	require.NoError(t, err)
 	p.status(t)
 	expect(t, 1, "", "get", name)
@@ -70,14 +81,13 @@ func TestRelease_InterruptedTwice(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	etcd := etcdtest.Connect(t, machines)
-	lease, err := etcd.Grant(t.Context(), 300)
-	require.NoError(t, err)
-	_, err = etcd.Put(t.Context(), name, "dead", clientv3.WithLease(lease.ID))
-	require.NoError(t, err)
+	deadHolder(t, etcd, name, 300)
 	p := start(t, machines, "release", "-force", name)
 	awaitList(t, name, `"value":"locker release on `)
+
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
 	p.awaitOutput(t, "press Ctrl-C again to exit now, which keeps the lock held for longer")
+
 	require.NoError(t, p.Process.Signal(unix.SIGINT))
 	require.Equal(t, -1, p.status(t), "the second SIGINT must kill the process")
 }
@@ -92,8 +102,8 @@ func TestRelease_Ending(t *testing.T) {
 		least  time.Duration
 	}{
 		// A client with a 9 s TTL notices the loss within 3 s.
-		"keeps running": {false, 4 * time.Second},
-		"closes":        {true, time.Second},
+		"keeps running": {least: 4 * time.Second},
+		"closes":        {closes: true, least: time.Second},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -103,6 +113,7 @@ func TestRelease_Ending(t *testing.T) {
 			name := etcdtest.NewName()
 			require.NoError(t, holder.Lock(name, "holder", nil).Err)
 			require.NoError(t, holder.Lock(name+"/other", "holder", nil).Err) // keeps the lease alive
+
 			p := start(t, machines, "release", "-force", name)
 			var held time.Time // when the holder was last seen to have the lock
 			etcdtest.EventuallyWithin(t, soon, "the lock is free", func() bool {
@@ -116,6 +127,7 @@ func TestRelease_Ending(t *testing.T) {
 				}
 				return resp.Count == 0
 			})
+
 			require.GreaterOrEqual(t, time.Since(held), c.least)
 			require.Zero(t, p.status(t))
 		})
@@ -128,23 +140,26 @@ func TestRelease_Token(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName() + " $(id)"
 	p := hold(t, "-ttl", "3", name)
-	command := func() string {
+	suggestion := func() string {
 		rejected := start(t, machines, "release", name)
 		require.Equal(t, 64, rejected.status(t))
 		_, command, _ := strings.Cut(rejected.all(t), "-force: locker ")
 		return command
 	}
-	old := command()
-	require.NoError(t, p.Process.Signal(unix.SIGTERM))
-	p.status(t)
-	next := hold(t, "-ttl", "3", name)
 	release := func(command string) *process {
 		return launch(t, exec.Command("sh", "-c", `exec "$0" `+command, program), machines)
 	}
+
+	old := suggestion()
+	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	p.status(t)
+	next := hold(t, "-ttl", "3", name)
+
 	late := release(old)
 	require.Equal(t, 75, late.status(t))
 	require.Contains(t, late.all(t), "was not released because its holder has changed")
-	forced := release(command())
+
+	forced := release(suggestion())
 	require.Zero(t, forced.status(t))
 	require.NotContains(t, forced.all(t), "SIGKILL")
 	require.Equal(t, 74, next.status(t))
@@ -160,6 +175,7 @@ func TestRelease_Stuck(t *testing.T) {
 	defer c.Close()
 	require.NoError(t, c.Lock(name, "stuck", nil).Err)
 	require.NoError(t, c.Lock(name+"/other", "stuck", nil).Err) // keeps the lease alive
+
 	p := start(t, machines, "release", "-force", name)
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "processes may have survived SIGKILL")

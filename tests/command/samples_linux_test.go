@@ -21,11 +21,9 @@ import (
 // pageSample returns the first code block in docs/command.md that contains text.
 func pageSample(t *testing.T, text string) string {
 	t.Helper()
-	page, err := os.ReadFile(filepath.Join("..", "..", "docs", "command.md"))
-	require.NoError(t, err)
-	for _, block := range shownBlock.FindAllStringSubmatch(string(page), -1) {
-		if strings.Contains(block[2], text) {
-			return block[2]
+	for _, block := range pageBlocks(t) {
+		if strings.Contains(block, text) {
+			return block
 		}
 	}
 	require.FailNow(t, "no sample contains "+text)
@@ -36,7 +34,8 @@ func pageSample(t *testing.T, text string) string {
 func helpSample(t *testing.T, command string) string {
 	t.Helper()
 	examples := regexp.MustCompile(`(?s)\nEXAMPLES\n(.*?)\nOPTIONS\n`)
-	return examples.FindStringSubmatch(expect(t, 0, examples.String(), "help", command))[1]
+	help := expect(t, 0, examples.String(), "help", command)
+	return examples.FindStringSubmatch(help)[1]
 }
 
 // A sampleDir is a directory in which samples run, with stubs for the programs that they call.
@@ -47,7 +46,12 @@ type sampleDir struct {
 }
 
 func newSampleDir(t *testing.T, shell string) *sampleDir {
-	d := &sampleDir{dir: t.TempDir(), shell: shell, name: etcdtest.NewName(), endpoints: machines}
+	d := &sampleDir{
+		dir:       t.TempDir(),
+		shell:     shell,
+		name:      etcdtest.NewName(),
+		endpoints: machines,
+	}
 	require.NoError(t, os.Symlink(program, filepath.Join(d.dir, "locker")))
 	d.stub(t, "smoke-test", "echo tested")
 	return d
@@ -57,7 +61,8 @@ func newSampleDir(t *testing.T, shell string) *sampleDir {
 // can't be executed until every child that was forked meanwhile has called exec.
 func (d *sampleDir) stub(t *testing.T, name, script string) {
 	t.Helper()
-	require.NoError(t, shell(`printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0"`, filepath.Join(d.dir, name), script).Run())
+	write := shell(`printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0"`, filepath.Join(d.dir, name), script)
+	require.NoError(t, write.Run())
 }
 
 // awaitsProceed is the script of a stub that runs until proceed is called.
@@ -71,9 +76,17 @@ func (d *sampleDir) proceed(t *testing.T) {
 // finishes.
 func (d *sampleDir) start(t *testing.T, sample string) *process {
 	t.Helper()
-	cmd := exec.Command(d.shell, "-c", strings.NewReplacer("deploy/web", d.name, "deploy/db", d.name+"-db", "nightly-backup", d.name,
-		"-ttl 2m", "-ttl 4s", "sleep 20", "sleep 0.5").Replace(sample))
-	cmd.Dir, cmd.Env = d.dir, []string{"CI_PIPELINE_ID=7", "PATH=" + d.dir + ":" + os.Getenv("PATH")}
+	adapt := strings.NewReplacer(
+		"deploy/web", d.name,
+		"deploy/db", d.name+"-db",
+		"nightly-backup", d.name,
+		"-ttl 2m", "-ttl 4s",
+		"sleep 20", "sleep 0.5",
+	)
+	cmd := exec.Command(d.shell, "-c", adapt.Replace(sample))
+	cmd.Dir = d.dir
+	cmd.Env = []string{"CI_PIPELINE_ID=7", "PATH=" + d.dir + ":" + os.Getenv("PATH")}
+
 	p := launch(t, cmd, d.endpoints)
 	t.Cleanup(func() { unix.Kill(-p.Process.Pid, unix.SIGKILL) })
 	return p
@@ -103,19 +116,22 @@ func TestSample_Pipeline(t *testing.T) {
 					require.Equal(t, status, p.status(t))
 					require.NotContains(t, p.all(t), "tested")
 				}
+
 				d.stub(t, "deploy.sh", "exit 3")
 				ends(d.start(t, sample), 3)
 				expect(t, 1, "", "get", d.name)
 
 				// The step signals the script, and then checks that the lock is still held. On a busy
 				// machine, the short wait can run out while connecting, so -try has the last word.
-				d.stub(t, "deploy.sh", "kill $PPID; locker run -wait 0.5 "+d.name+" -- true || locker run -try "+d.name+" -- true; echo status $?")
+				d.stub(t, "deploy.sh", "kill $PPID; locker run -wait 0.5 "+d.name+" -- true || "+
+					"locker run -try "+d.name+" -- true; echo status $?")
 				p := d.start(t, sample)
 				ends(p, 1)
 				require.Contains(t, p.all(t), "status 75")
 				expect(t, 1, "", "get", d.name)
 
-				d.stub(t, "deploy.sh", "locker release -force "+d.name+" && locker acquire -ttl 1m -value next "+d.name)
+				takeOver := "locker release -force " + d.name + " && locker acquire -ttl 1m -value next " + d.name
+				d.stub(t, "deploy.sh", takeOver)
 				ends(d.start(t, sample), 75)
 				expect(t, 0, "is held by next", "release", "-force", d.name)
 			})
@@ -158,10 +174,12 @@ func TestSample_PipelineOutage(t *testing.T) {
 // killed, the loop exits and the lock expires.
 func TestSample_Heartbeat(t *testing.T) {
 	t.Parallel()
-	d, l := newSampleDir(t, "sh"), newLife(t)
+	d := newSampleDir(t, "sh")
+	l := newLife(t)
 	require.NoError(t, os.Remove(filepath.Join(d.dir, "locker")))
 	d.stub(t, "locker", `[ "$1" = extend ] && mkdir failed && exit 69; exec `+program+` "$@"`)
 	d.stub(t, "deploy.sh", awaitsProceed)
+
 	p := d.start(t, l.script()+pageSample(t, "kill -0"))
 	p.awaitOutput(t, "ready")
 	expect(t, 75, "pipeline 7", "run", "-wait", "6s", d.name, "--", "true")
@@ -209,9 +227,11 @@ func TestSample_Resume(t *testing.T) {
 	pause, resume, _ := strings.Cut(pageSample(t, "paused for"), "\n")
 	p := d.start(t, pause+"\n"+awaitsProceed+"\n"+resume)
 	p.awaitOutput(t, "ready")
+
 	expect(t, 0, "paused for", "release", "-force", d.name)
 	hold(t, "-value", "the job", d.name)
 	d.proceed(t)
+
 	require.Equal(t, 75, p.status(t))
 	expect(t, 0, "^the job\n$", "get", d.name)
 }
@@ -224,6 +244,7 @@ func TestSample_Fence(t *testing.T) {
 	d.stub(t, "backup", "")
 	d.stub(t, "roll-out", "echo rolled out")
 	d.stub(t, "migrate", `locker list -json `+d.name+`-db | grep -q "\"token\":$2," && echo fenced; exit 3`)
+
 	p := d.start(t, helpSample(t, "run"))
 	require.Equal(t, 3, p.status(t))
 	require.Equal(t, "fenced\n", p.all(t))

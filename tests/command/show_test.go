@@ -9,11 +9,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // awaitList blocks until the output of `locker list -json NAME` contains text.
@@ -31,14 +32,17 @@ func TestRelease_WithoutLease(t *testing.T) {
 	name := etcdtest.NewName()
 	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
 	require.NoError(t, err)
+
 	require.Equal(t, 75, start(t, machines, "run", "-try", name, "--", "true").status(t))
 	list := start(t, machines, "list", name)
 	require.Zero(t, list.status(t))
 	require.Regexp(t, `(?m) LEASE  WAITING\n\S+ +by hand +\d+ +0 +0$`, list.all(t))
+
 	waiter := start(t, machines, "run", "-value", "waiter", name, "--", "true")
 	awaitList(t, name, `"value":"by hand"`)
 	awaitList(t, name, `"waiters":[{"value":"waiter"`)
 	awaitList(t, name[:len(name)-1], `"plain":true`)
+
 	forced := start(t, machines, "release", "-force", name)
 	require.Zero(t, forced.status(t))
 	require.Contains(t, forced.all(t), "a key without a lease, with the value by hand; it was deleted")
@@ -56,13 +60,17 @@ func TestRelease_NoOverlap(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n, l, name := etcdtest.NewNetwork(t, machines), newLife(t), etcdtest.NewName()
+			n := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			name := etcdtest.NewName()
 			p := start(t, n.Endpoints(), "run", "-ttl", "6s", name, "--", "sh", "-c", stubborn(l))
 			etcdtest.ReceiveWithin(t, l.began, soon)
 			overlap := rival(t, name, l)
 			awaitList(t, name, `"waiters":[{"value":"rival"`)
+
 			fault(n)
 			require.Zero(t, start(t, machines, "release", "-force", name).status(t))
+
 			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
 			require.Equal(t, 74, p.status(t))
 		})
@@ -77,17 +85,24 @@ func TestRelease_NoSpace(t *testing.T) {
 	l := newLife(t)
 	p := start(t, endpoints, "run", "-ttl", "3", "job", "--", "sh", "-c", stubborn(l))
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	maintenance := pb.NewMaintenanceClient(etcdtest.Connect(t, endpoints).ActiveConnection())
 	members, err := etcdtest.Connect(t, endpoints).MemberList(t.Context())
 	require.NoError(t, err)
-	_, err = maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: members.Members[0].ID})
+	_, err = maintenance.Alarm(t.Context(), &pb.AlarmRequest{
+		Action:   pb.AlarmRequest_ACTIVATE,
+		Alarm:    pb.AlarmType_NOSPACE,
+		MemberID: members.Members[0].ID,
+	})
 	require.NoError(t, err)
+
 	forced := start(t, endpoints, "release", "-force", "job")
 	require.Zero(t, forced.status(t))
 	require.Contains(t, forced.all(t), "it was taken away")
 	require.False(t, l.executes(), "release returns after the holder has noticed the loss")
 	require.Equal(t, 74, p.status(t))
-	require.Equal(t, 1, start(t, endpoints, "get", "job").status(t))
+	get := start(t, endpoints, "get", "job")
+	require.Equal(t, 1, get.status(t))
 }
 
 // On a terminal, `locker list` prints one line per client, and fits in 80 columns.
@@ -101,8 +116,10 @@ func TestList_Terminal(t *testing.T) {
 		return strings.ReplaceAll(p.all(t), "\r", "")
 	}
 	words := func(list string) string {
-		return regexp.MustCompile(` +`).ReplaceAllString(strings.ReplaceAll(list, name, "NAME"), " ")
+		list = strings.ReplaceAll(list, name, "NAME")
+		return regexp.MustCompile(` +`).ReplaceAllString(list, " ")
 	}
+
 	c, err := locker.New(machines, 5, 60, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
@@ -116,21 +133,26 @@ func TestList_Terminal(t *testing.T) {
 			waiting += fmt.Sprintf("NAME/a waiting: \"web\\x1b%d\"\n", i)
 		}
 	}
+
 	printed := list()
 	require.Equal(t, waiting+"NAME/a 2 more waiting\n", words(printed))
 	for line := range strings.Lines(printed) {
 		require.LessOrEqual(t, len(line), 80+len("\n"))
 	}
 
+	// Every other kind of holder and waiter gets a line too.
 	name = etcdtest.NewName()
 	_, err = etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
 	require.NoError(t, err)
+
 	hold(t, "-s", "-value", "r", name+"/b")
 	start(t, machines, "run", "-x", "-value", "w", name+"/b", "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"w"`)
+
 	hold(t, "-n", "1", "-value", "s", name+"/c")
 	start(t, machines, "run", "-n", "1", "-value", "t", name+"/c", "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"t"`)
+
 	sharing, stop := context.WithCancel(t.Context())
 	defer stop()
 	began := make(chan bool)
@@ -140,6 +162,7 @@ func TestList_Terminal(t *testing.T) {
 		return ctx.Err()
 	})
 	etcdtest.ReceiveWithin(t, began, soon)
+
 	require.Regexp(t, `^NAME blocked by a key without a lease: by hand
 NAME/b held by reader r
 NAME/b waiting: writer w
@@ -164,14 +187,17 @@ func TestList_Debug(t *testing.T) {
 	t.Parallel()
 	var out bytes.Buffer
 	cmd := exec.Command(program, "list", "-json", etcdtest.NewName())
-	cmd.Env, cmd.Stdout = []string{"LOCKER_DEBUG=1"}, &out
-	require.Zero(t, launch(t, cmd, machines).status(t))
+	cmd.Env = []string{"LOCKER_DEBUG=1"}
+	cmd.Stdout = &out
+	p := launch(t, cmd, machines)
+	require.Zero(t, p.status(t))
 	require.Empty(t, out.String())
 }
 
 func TestListGetWatchRelease(t *testing.T) {
 	t.Parallel()
-	name, l := etcdtest.NewName(), newLife(t)
+	name := etcdtest.NewName()
+	l := newLife(t)
 	watching := start(t, machines, "watch", "-json", name)
 	watching.awaitOutput(t, `"held":false`)
 	forPeople := start(t, machines, "watch", name)
@@ -188,6 +214,7 @@ func TestListGetWatchRelease(t *testing.T) {
 	get := start(t, machines, "get", name)
 	require.Zero(t, get.status(t))
 	require.Equal(t, "a\x1b[31mlien\n", get.all(t))
+
 	list := start(t, machines, "list", name)
 	require.Zero(t, list.status(t))
 	require.Contains(t, list.all(t), "HOLDER")
@@ -196,11 +223,13 @@ func TestListGetWatchRelease(t *testing.T) {
 	rejected := start(t, machines, "release", name)
 	require.Equal(t, 64, rejected.status(t))
 	require.Contains(t, rejected.all(t), "with 1 waiting; to release it, rerun with -force")
+
 	forced := start(t, machines, "release", "-force", name)
 	require.Zero(t, forced.status(t))
 	require.Contains(t, forced.all(t), "lien")
 	watching.awaitOutput(t, `"value":"locker release on `)
 	require.Zero(t, next.status(t))
+
 	// The command ignores SIGTERM, and is killed as soon as the loss is noticed.
 	require.Equal(t, 74, p.status(t))
 	etcdtest.ReceiveWithin(t, l.over, soon)
@@ -215,15 +244,18 @@ func TestGet(t *testing.T) {
 	c, err := locker.New(machines, 5, 60, t.Context())
 	require.NoError(t, err)
 	defer c.Close()
+
 	for value, shown := range map[string]string{
 		`{"host":"a\\b","ärger":"é"}`: `{"host":"a\\b","ärger":"é"}`,
 		"a\x1b[31mlien\xff\n":         `"a\x1b[31mlien\xff\n"`,
 	} {
 		name := etcdtest.NewName()
 		require.NoError(t, c.Lock(name, value, nil).Err)
+
 		p := start(t, machines, "get", name)
 		require.Zero(t, p.status(t))
 		require.Equal(t, value+"\n", p.all(t))
+
 		master, slave := newTerminal(t)
 		p = launchOn(t, master, slave, program, "get", name)
 		require.Zero(t, p.status(t))
@@ -248,9 +280,11 @@ func TestWatch_Semaphore(t *testing.T) {
 	p.awaitOutput(t, name+" is held by first\n")
 	second := hold(t, "-n", "2", "-value", "second", name)
 	p.awaitOutput(t, name+" is held by first, second\n")
+
 	require.NoError(t, first.Process.Signal(unix.SIGTERM))
 	p.awaitOutput(t, name+" is held by second\n")
 	require.NotContains(t, p.output.String(), "free")
+
 	require.NoError(t, second.Process.Signal(unix.SIGTERM))
 	p.awaitOutput(t, name+" is free\n")
 }

@@ -10,10 +10,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// The bytes that a terminal turns into SIGINT and SIGTSTP.
+const (
+	ctrlC = "\x03"
+	ctrlZ = "\x1a"
 )
 
 // Signals are forwarded to the command's whole process group. The guard survives the signals that
@@ -25,18 +32,28 @@ func TestSignals(t *testing.T) {
 	// shell.
 	signal.Notify(ignored, unix.SIGINT, unix.SIGHUP, unix.SIGQUIT)
 	t.Cleanup(func() { signal.Stop(ignored) })
+
 	for s, name := range map[syscall.Signal]string{
-		unix.SIGINT: "INT", unix.SIGTERM: "TERM", unix.SIGHUP: "HUP", unix.SIGQUIT: "QUIT", unix.SIGABRT: "ABRT", unix.SIGUSR1: "USR1", unix.SIGUSR2: "USR2",
+		unix.SIGINT:  "INT",
+		unix.SIGTERM: "TERM",
+		unix.SIGHUP:  "HUP",
+		unix.SIGQUIT: "QUIT",
+		unix.SIGABRT: "ABRT",
+		unix.SIGUSR1: "USR1",
+		unix.SIGUSR2: "USR2",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			p := start(t, machines, "run", etcdtest.NewName(), "--", "bash", "-c",
-				fmt.Sprintf(`trap 'echo outer' %[1]s; bash -c 'trap "echo inner; exit" %[1]s; echo ready; while :; do sleep 0.05; done'; exit 9`, name))
+			const script = `trap 'echo outer' %[1]s; ` +
+				`bash -c 'trap "echo inner; exit" %[1]s; echo ready; while :; do sleep 0.05; done'; exit 9`
+			p := start(t, machines, "run", etcdtest.NewName(), "--", "bash", "-c", fmt.Sprintf(script, name))
 			p.awaitOutput(t, "ready")
+
 			if s != unix.SIGUSR1 && s != unix.SIGUSR2 {
 				require.NoError(t, unix.Kill(guardOf(t, p), s))
 			}
 			require.NoError(t, p.Process.Signal(s))
+
 			require.Equal(t, 9, p.status(t))
 			require.Contains(t, p.all(t), "outer")
 			require.Contains(t, p.all(t), "inner")
@@ -62,6 +79,7 @@ func TestSignals_Waiting(t *testing.T) {
 	hold(t, name)
 	p := start(t, machines, "run", "-value", "second", name, "--", "echo", "never")
 	awaitList(t, name, `"waiters":[{"value":"second"`)
+
 	require.NoError(t, p.Process.Signal(unix.SIGTERM))
 	require.Equal(t, 128+15, p.status(t))
 	require.Empty(t, p.all(t))
@@ -80,14 +98,18 @@ func TestTerminal(t *testing.T) {
 		while :; do sleep 0.05; done' "$2"
 		echo "status $?"; read line; echo "shell read $line"`, program, etcdtest.NewName(), awake)
 	p.awaitOutput(t, "started")
-	write("\x1a") // Ctrl-Z, before the command first reads from the terminal
+
+	write(ctrlZ) // before the command first reads from the terminal
 	p.awaitOutput(t, "can't be suspended")
+
 	require.NoError(t, os.WriteFile(awake, nil, 0o600))
 	write("one\n")
 	p.awaitOutput(t, "command read one")
-	write("\x03")
+
+	write(ctrlC)
 	p.awaitOutput(t, "interrupted")
 	p.awaitOutput(t, "status 5")
+
 	write("two\n")
 	p.awaitOutput(t, "shell read two")
 	require.Zero(t, p.status(t))
@@ -99,16 +121,19 @@ func TestTerminal_AbortsScript(t *testing.T) {
 	t.Parallel()
 	busy := etcdtest.NewName()
 	hold(t, "-value", "first", busy)
+
 	for name, ready := range map[string]string{etcdtest.NewName(): "ready", busy: "held by first"} {
-		p, write := onTerminal(t, `"$0" run "$1" -- sh -c 'echo ready; exec sleep 300'; echo "next step"`, program, name)
+		script := `"$0" run "$1" -- sh -c 'echo ready; exec sleep 300'; echo "next step"`
+		p, write := onTerminal(t, script, program, name)
 		p.awaitOutput(t, ready)
-		write("\x03")
+		write(ctrlC)
 		require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
 		require.NotContains(t, p.all(t), "next step")
 	}
+
 	p, write := onTerminal(t, `"$0" acquire -ttl 1h "$1"; echo "next step"`, program, busy)
 	p.awaitOutput(t, "held by first")
-	write("\x03")
+	write(ctrlC)
 	require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
 	require.NotContains(t, p.all(t), "next step")
 
@@ -131,11 +156,13 @@ func TestTerminal_Status130(t *testing.T) {
 func TestTerminal_Unresponsive(t *testing.T) {
 	t.Parallel()
 	n := etcdtest.NewNetwork(t, machines)
-	p, write := onTerminal(t, `ETCDCTL_ENDPOINTS="$2" "$0" run -ttl 60 "$1" -- sh -c 'echo ready; exec sleep 300'`, program, etcdtest.NewName(), strings.Join(n.Endpoints(), ","))
+	script := `ETCDCTL_ENDPOINTS="$2" "$0" run -ttl 60 "$1" -- sh -c 'echo ready; exec sleep 300'`
+	p, write := onTerminal(t, script, program, etcdtest.NewName(), strings.Join(n.Endpoints(), ","))
 	p.awaitOutput(t, "ready")
+
 	n.Swallow()
 	pressed := time.Now()
-	write("\x03")
+	write(ctrlC)
 	require.Equal(t, -1, p.status(t))
 	require.Less(t, time.Since(pressed), 5*time.Second)
 }
@@ -148,10 +175,13 @@ func TestTerminal_Pager(t *testing.T) {
 			head -n 1; read line </dev/tty; echo "pager read $line"; read line </dev/tty; echo "pager read $line"; }
 		echo "status $?"`, program, etcdtest.NewName())
 	p.awaitOutput(t, "text")
+
 	write("one\n")
 	p.awaitOutput(t, "pager read one")
-	write("\x1a")
+
+	write(ctrlZ)
 	p.awaitOutput(t, "can't be suspended")
+
 	write("two\n")
 	p.awaitOutput(t, "pager read two")
 	p.awaitOutput(t, "status 0")
@@ -174,8 +204,10 @@ func TestTerminal_DevTTY(t *testing.T) {
 	t.Parallel()
 	p, write := onTerminal(t, `"$0" run "$1" -- sh -c 'read line </dev/tty; echo "command read $line"' </dev/null
 		read line; echo "shell read $line"`, program, etcdtest.NewName())
+
 	write("one\n")
 	p.awaitOutput(t, "command read one")
+
 	write("two\n")
 	p.awaitOutput(t, "shell read two")
 	require.Zero(t, p.status(t))
@@ -190,6 +222,7 @@ func TestTerminal_Foreground(t *testing.T) {
 		"$0" run "$1" -- sh -c 'echo "process $$ ."; read line; echo "command read $line"' &
 		until [ -e "$2" ]; do sleep 0.05; done; fg`, program, etcdtest.NewName(), asked)
 	p.awaitOutput(t, " .")
+
 	var pid int
 	_, text, _ := strings.Cut(p.output.String(), "process ")
 	_, err := fmt.Sscan(text, &pid)
@@ -198,6 +231,7 @@ func TestTerminal_Foreground(t *testing.T) {
 		stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 		return strings.Contains(string(stat), ") T ")
 	})
+
 	require.NoError(t, os.WriteFile(asked, nil, 0o600))
 	write("one\n")
 	p.awaitOutput(t, "command read one")
@@ -211,6 +245,7 @@ func TestTerminal_Waiting(t *testing.T) {
 	hold(t, "-value", "first", name)
 	start(t, machines, "run", "-value", "second", name, "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"second"`)
+
 	master, slave := newTerminal(t)
 	p := launchOn(t, master, slave, program, "run", name, "--", "true")
 	p.awaitOutput(t, "held by first; 1 ahead in the queue")
@@ -230,6 +265,7 @@ func TestTerminal_WaitingStopped(t *testing.T) {
 	require.NoError(t, unix.IoctlSetInt(int(slave.Fd()), unix.TCXONC, unix.TCOOFF))
 	p := launchOn(t, master, slave, program, "run", "-value", "stopped", name, "--", "true")
 	awaitList(t, name, `"waiters":[{"value":"stopped"`)
+
 	master, slave = newTerminal(t)
 	later := launchOn(t, master, slave, program, "run", name, "--", "true")
 	later.awaitOutput(t, "1 ahead in the queue") // by now, the first waiter has tried to print too
@@ -254,6 +290,7 @@ func TestTerminal_Settings(t *testing.T) {
 		p, _ := onTerminal(t, `"$0" run -ttl 3 "$1" -- sh -c 'stty -icanon -echo; '"$2" "$0" "$1"
 			stty -a | tr ' ' '\n' | grep -xE -e '-?(icanon|echo)' | tr '\n' ' '; echo .`, program, etcdtest.NewName(), then)
 		require.Zero(t, p.status(t))
+
 		lines := strings.Split(strings.ReplaceAll(p.all(t), "\r", ""), "\n")
 		require.Contains(t, lines, settings+".")
 	}

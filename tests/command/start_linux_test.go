@@ -5,10 +5,12 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // The command starts even if the locker binary was removed during the wait, as in an upgrade.
@@ -19,6 +21,7 @@ func TestStart_Removed(t *testing.T) {
 	holder := hold(t, name)
 	p := launch(t, exec.Command(copied, "run", "-value", "second", name, "--", "true"), machines)
 	awaitList(t, name, `"waiters":[{"value":"second"`)
+
 	require.NoError(t, os.Remove(copied))
 	require.NoError(t, holder.Process.Signal(os.Interrupt))
 	require.Zero(t, p.status(t))
@@ -34,6 +37,22 @@ func copyProgram(t *testing.T) (path string) {
 	return path
 }
 
+// unshare returns a command that runs unshare(1) as root in a new user namespace, and in the
+// further namespaces that flags select.
+func unshare(flags []string, args ...string) *exec.Cmd {
+	asRoot := []string{"--user", "--map-root-user"}
+	return exec.Command("unshare", slices.Concat(asRoot, flags, args)...)
+}
+
+// skipUnlessRuns skips the test if a command from [unshare] fails on this machine.
+func skipUnlessRuns(t *testing.T, probe *exec.Cmd) {
+	t.Helper()
+	out, err := probe.CombinedOutput()
+	if err != nil {
+		t.Skipf("namespaces are unavailable: %v: %s", err, out)
+	}
+}
+
 // A binary built with CGO_ENABLED=0, as docs/command.md recommends for a scratch image, needs no
 // other files.
 func TestStart_EmptyImage(t *testing.T) {
@@ -41,12 +60,11 @@ func TestStart_EmptyImage(t *testing.T) {
 	if *raceBinary {
 		t.Skip("the race detector needs cgo")
 	}
-	unshare := []string{"--user", "--map-root-user", "chroot"}
-	if out, err := exec.Command("unshare", append(unshare, "/", "true")...).CombinedOutput(); err != nil {
-		t.Skipf("namespaces are unavailable: %v: %s", err, out)
-	}
-	run := []string{filepath.Dir(copyProgram(t)), "/locker", "run", etcdtest.NewName(), "--", "/locker", "version"}
-	p := launch(t, exec.Command("unshare", append(unshare, run...)...), machines)
+	skipUnlessRuns(t, unshare(nil, "chroot", "/", "true"))
+
+	image := filepath.Dir(copyProgram(t))
+	cmd := unshare(nil, "chroot", image, "/locker", "run", etcdtest.NewName(), "--", "/locker", "version")
+	p := launch(t, cmd, machines)
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "locker ")
 }
@@ -54,11 +72,10 @@ func TestStart_EmptyImage(t *testing.T) {
 // `locker run` works in a new PID namespace, where its process group's leader isn't visible.
 func TestStart_Namespace(t *testing.T) {
 	t.Parallel()
-	unshare := []string{"--user", "--map-root-user", "--pid", "--fork"}
-	if out, err := exec.Command("unshare", append(unshare, "true")...).CombinedOutput(); err != nil {
-		t.Skipf("namespaces are unavailable: %v: %s", err, out)
-	}
-	p := launch(t, exec.Command("unshare", append(unshare, program, "run", etcdtest.NewName(), "--", "true")...), machines)
+	namespaces := []string{"--pid", "--fork"}
+	skipUnlessRuns(t, unshare(namespaces, "true"))
+
+	p := launch(t, unshare(namespaces, program, "run", etcdtest.NewName(), "--", "true"), machines)
 	require.Zero(t, p.status(t))
 }
 
@@ -72,9 +89,10 @@ func TestStart_Systemd(t *testing.T) {
 		"WATCHDOG_PID=$$ LISTEN_PID=$$ LISTEN_PIDFDID=7":   "0 own none \n",
 		"WATCHDOG_PID=$$ LISTEN_PID=1 SYSTEMD_EXEC_PID=$$": "0 1 none own\n",
 	} {
-		p := launch(t, shell(`export `+set+`; exec "$0" run "$1" -- sh -c '
+		script := `export ` + set + `; exec "$0" run "$1" -- sh -c '
 			[ $LISTEN_PID = $$ ] && LISTEN_PID=own; [ "$SYSTEMD_EXEC_PID" = $$ ] && SYSTEMD_EXEC_PID=own
-			echo "$((WATCHDOG_PID - $$)) $LISTEN_PID ${LISTEN_PIDFDID-none} $SYSTEMD_EXEC_PID"'`, program, etcdtest.NewName()), machines)
+			echo "$((WATCHDOG_PID - $$)) $LISTEN_PID ${LISTEN_PIDFDID-none} $SYSTEMD_EXEC_PID"'`
+		p := launch(t, shell(script, program, etcdtest.NewName()), machines)
 		require.Zero(t, p.status(t))
 		require.Equal(t, want, p.all(t))
 	}
@@ -84,12 +102,11 @@ func TestStart_Systemd(t *testing.T) {
 // is terminated promptly.
 func TestStart_NoProc(t *testing.T) {
 	t.Parallel()
-	unshare := []string{"--user", "--map-root-user", "--mount", "sh", "-c"}
-	if out, err := exec.Command("unshare", append(unshare, "mount -t tmpfs none /proc")...).CombinedOutput(); err != nil {
-		t.Skipf("namespaces are unavailable: %v: %s", err, out)
-	}
-	p := launch(t, exec.Command("unshare", append(unshare, `mount -t tmpfs none /proc; exec "$0" run "$1" -- sh -c 'sleep 300 & echo runs; kill -KILL $$'`,
-		program, etcdtest.NewName())...), machines)
+	namespaces := []string{"--mount"}
+	skipUnlessRuns(t, unshare(namespaces, "sh", "-c", "mount -t tmpfs none /proc"))
+
+	script := `mount -t tmpfs none /proc; exec "$0" run "$1" -- sh -c 'sleep 300 & echo runs; kill -KILL $$'`
+	p := launch(t, unshare(namespaces, "sh", "-c", script, program, etcdtest.NewName()), machines)
 	require.Equal(t, 128+9, p.status(t))
 	require.Contains(t, p.all(t), "runs\n")
 }
@@ -115,6 +132,7 @@ func TestStart_NotExecutable(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
 	hold(t, name)
+
 	for command, want := range map[string]struct {
 		status  int
 		message string

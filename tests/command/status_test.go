@@ -7,8 +7,9 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // Every outcome has the expected exit status and message.
@@ -20,6 +21,7 @@ func TestStatus(t *testing.T) {
 	hold(t, "-value", "the holder", busy)
 	web := httptest.NewServer(http.NotFoundHandler())
 	t.Cleanup(web.Close)
+
 	for what, c := range map[string]struct {
 		endpoints []string
 		args      string // NAME is replaced with a unique lock name

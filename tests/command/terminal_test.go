@@ -15,7 +15,9 @@ func newTerminal(t *testing.T) (master, slave *os.File) {
 	t.Helper()
 	master, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	require.NoError(t, err)
-	slave, err = os.OpenFile(unlockTerminal(t, int(master.Fd())), os.O_RDWR|unix.O_NOCTTY, 0)
+
+	path := unlockTerminal(t, int(master.Fd()))
+	slave, err = os.OpenFile(path, os.O_RDWR|unix.O_NOCTTY, 0)
 	require.NoError(t, err)
 	return master, slave
 }
@@ -26,6 +28,7 @@ func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
 	cmd := exec.Command(argv[0], argv[1:]...)
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
+
 	p := launch(t, cmd, machines)
 	p.output.read(master)
 	slave.Close()

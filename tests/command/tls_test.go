@@ -3,9 +3,10 @@ package command
 import (
 	"testing"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/PumpkinSeed/locker/internal/etcdtest/certs"
-	"github.com/stretchr/testify/require"
 )
 
 // Certificate files are reloaded for each connection. The test replaces them with files from a CA
@@ -14,14 +15,19 @@ func TestTLS_Renewed(t *testing.T) {
 	t.Parallel()
 	ca, foreign := certs.NewAuthority(t), certs.NewAuthority(t)
 	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: ca.ServerFlags(t)})
-	n, dir, l := etcdtest.NewNetwork(t, cluster.Endpoints()), t.TempDir(), newLife(t)
+	n := etcdtest.NewNetwork(t, cluster.Endpoints())
+	dir := t.TempDir()
+	l := newLife(t)
+
 	files := ca.IssueFiles(t, dir, "client")
-	p := start(t, n.Endpoints(), "--cacert", files.CA, "--cert", files.Cert, "--key", files.Key, "run", "-ttl", "5s", "job", "--",
-		"sh", "-c", l.script()+"sleep 300")
+	p := start(t, n.Endpoints(), "--cacert", files.CA, "--cert", files.Cert, "--key", files.Key,
+		"run", "-ttl", "5s", "job", "--", "sh", "-c", l.script()+"sleep 300")
 	etcdtest.ReceiveWithin(t, l.began, soon)
+
 	foreign.IssueFiles(t, dir, "client")
 	n.Cut()
 	n.Heal()
+
 	etcdtest.ReceiveWithin(t, l.over, soon)
 	require.Equal(t, 74, p.status(t))
 }
@@ -31,11 +37,15 @@ func TestTLS_Pipes(t *testing.T) {
 	t.Parallel()
 	ca := certs.NewAuthority(t)
 	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: ca.ServerFlags(t)})
-	n, files := etcdtest.NewNetwork(t, cluster.Endpoints()), ca.IssueFiles(t, t.TempDir(), "client")
+	n := etcdtest.NewNetwork(t, cluster.Endpoints())
+	files := ca.IssueFiles(t, t.TempDir(), "client")
+
 	n.Swallow()
-	p := launch(t, shell(`cat "$2" "$3" | "$0" --cacert <(cat "$1") --cert /dev/stdin --key /dev/stdin --command-timeout 2s run -verbose -wait 1m job -- echo ran`,
-		program, files.CA, files.Cert, files.Key), n.Endpoints())
+	script := `cat "$2" "$3" | "$0" --cacert <(cat "$1") --cert /dev/stdin --key /dev/stdin ` +
+		`--command-timeout 2s run -verbose -wait 1m job -- echo ran`
+	p := launch(t, shell(script, program, files.CA, files.Cert, files.Key), n.Endpoints())
 	p.awaitOutput(t, "retrying")
+
 	n.Heal()
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "ran\n")

@@ -5,10 +5,11 @@ import (
 	"os"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 	"golang.org/x/term"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // `locker top` shows a lock once a client acquires it, ignores F2, and restores the terminal
@@ -21,7 +22,7 @@ func TestTop(t *testing.T) {
 		status int
 	}{
 		"q":       {typed: "q"},
-		"Ctrl-C":  {typed: "\x03"},
+		"Ctrl-C":  {typed: ctrlC},
 		"SIGTERM": {signal: unix.SIGTERM, status: 128 + 15},
 	} {
 		t.Run(what, func(t *testing.T) {
@@ -37,27 +38,32 @@ func TestTop(t *testing.T) {
 				require.NoError(t, err)
 				return fmt.Sprintf("%+v", *settings)
 			}
+
 			before := settings()
 			p := launchOn(t, master, slave, program, "top", name+"*")
 			p.awaitOutput(t, "0 held")
 			require.NotEqual(t, before, settings())
-			_, err = master.WriteString("\x1bOQ")
+
+			_, err = master.WriteString("\x1bOQ") // F2
 			require.NoError(t, err)
 			hold(t, "-value", "a\x1b[31mlien", name)
 			p.awaitOutput(t, `"a\x1b[31mlien"`)
 			start(t, machines, "run", "-value", "next", name, "--", "true")
 			p.awaitOutput(t, "next ")
 			p.awaitOutput(t, "s ago")
+
 			if test.signal != 0 {
 				require.NoError(t, p.Process.Signal(test.signal))
 			}
 			_, err = master.WriteString(test.typed)
 			require.NoError(t, err)
+
 			require.Equal(t, test.status, p.status(t))
-			p.awaitOutput(t, "\x1b[?1049l")
+			p.awaitOutput(t, "\x1b[?1049l") // leaves the alternate screen
 			require.Equal(t, before, settings())
 		})
 	}
+
 	p := start(t, machines, "top")
 	require.Equal(t, 64, p.status(t))
 	require.Contains(t, p.all(t), "requires a terminal")
