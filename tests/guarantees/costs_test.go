@@ -26,24 +26,32 @@ func TestMemoryOfHeldLocks(t *testing.T) {
 		t.Run(kind, func(t *testing.T) {
 			const locks, batch = 10_000, 500
 			c := newClient(t, machines, 5, 60)
-			names, quits := make([]string, locks), make([]chan bool, locks)
+			names := make([]string, locks)
+			quits := make([]chan bool, locks)
 			for i := range names {
-				names[i], quits[i] = etcdtest.NewName(), test.newQuit()
+				names[i] = etcdtest.NewName()
+				quits[i] = test.newQuit()
 			}
+
 			lock := func(from, to int) {
 				for ; from < to; from += batch {
 					var running sync.WaitGroup
 					for i := from; i < from+batch; i++ {
-						running.Go(func() { assert.True(t, c.Lock(names[i], locker.DefaultValue, quits[i]).Held()) })
+						running.Go(func() {
+							r := c.Lock(names[i], locker.DefaultValue, quits[i])
+							assert.True(t, r.Held())
+						})
 					}
 					running.Wait()
 				}
 			}
+
 			lock(0, locks/2) // allocates what all locks share
 			before := memory()
 			lock(locks/2, locks)
 			each := (memory() - before) / (locks / 2)
 			runtime.KeepAlive(names)
+
 			t.Logf("%d bytes per lock", each)
 			require.Less(t, each, test.most)
 		})

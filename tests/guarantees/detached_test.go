@@ -15,11 +15,13 @@ import (
 // restarts it, and so does an election.
 func TestDetachedTTL(t *testing.T) {
 	t.Parallel()
-	ctx, cluster := t.Context(), etcdtest.New(t, etcdtest.Options{Members: 3})
+	ctx := t.Context()
+	cluster := etcdtest.New(t, etcdtest.Options{Members: 3})
 	leader, err := cluster.Leader()
 	require.NoError(t, err)
 	follower := []string{cluster.Endpoints()[(leader+1)%3]} // stays up
-	c, etcd := newClient(t, follower, 5, 60), etcdtest.Connect(t, follower)
+	c := newClient(t, follower, 5, 60)
+	etcd := etcdtest.Connect(t, follower)
 
 	detach := func(name string, ttl time.Duration) int64 {
 		token, err := mustLock(t, c, name).Detach(ctx, ttl)
@@ -45,7 +47,9 @@ func TestDetachedTTL(t *testing.T) {
 	etcdtest.Eventually(t, "less than 2 s are left", func() bool { return lease("extended").TTL < 2 })
 	until, err := c.Extend(ctx, "extended", token)
 	require.NoError(t, err)
-	next := etcdtest.Receive(t, startWait(t, c, "extended"))
+
+	turn := startWait(t, c, "extended")
+	next := etcdtest.Receive(t, turn)
 	require.NoError(t, next.Err)
 	require.Negative(t, time.Until(until), "the lock expired before the time that Extend returned")
 	_, err = c.Extend(ctx, "extended", token)

@@ -24,9 +24,11 @@ func lockAll(c locker.Client, names []string) map[string]locker.Report {
 	reports := map[string]locker.Report{}
 	var mu sync.Mutex // guards reports
 	var running sync.WaitGroup
+
 	for _, name := range names {
 		running.Go(func() {
 			r := c.Lock(name, "value", nil)
+
 			mu.Lock()
 			defer mu.Unlock()
 			reports[name] = r
@@ -44,10 +46,12 @@ func TestSharedTransactions(t *testing.T) {
 	network := etcdtest.NewNetwork(t, endpoints)
 	network.Delay(5 * time.Millisecond) // lets operations accumulate
 	c := newClientFrom(t, configOf(network.Endpoints(), "user"), 60)
+
 	names := []string{"denied"}
 	for i := range 200 {
 		names = append(names, fmt.Sprint("ok/", i))
 	}
+
 	for name, r := range lockAll(c, names) {
 		if name == "denied" {
 			require.ErrorIs(t, r.Err, rpctypes.ErrPermissionDenied)
@@ -55,6 +59,7 @@ func TestSharedTransactions(t *testing.T) {
 			require.NoError(t, r.Err)
 		}
 	}
+
 	s := c.Stats()
 	t.Logf("%d operations in %d transactions", s.Operations, s.Transactions)
 	require.Less(t, s.Transactions, s.Operations)
@@ -65,21 +70,29 @@ func TestSharedTransactions(t *testing.T) {
 func TestLargeResponse(t *testing.T) {
 	t.Parallel()
 	var largest atomic.Int64
+	measure := func(ctx context.Context, method string, req, reply any,
+		conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
+		err := invoke(ctx, method, req, reply, conn, opts...)
+		if txn, ok := reply.(*pb.TxnResponse); ok {
+			size := int64(proto.Size(txn))
+			largest.Store(max(largest.Load(), size))
+		}
+		return err
+	}
 	config := locker.Config(machines, 5*time.Second)
-	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(
-		func(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-			err := invoke(ctx, method, req, reply, conn, opts...)
-			if txn, ok := reply.(*pb.TxnResponse); ok {
-				largest.Store(max(largest.Load(), int64(proto.Size(txn))))
-			}
-			return err
-		}))
-	c, holder := newClientFrom(t, config, 60), newClient(t, machines, 5, 60)
+	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(measure))
+
+	c := newClientFrom(t, config, 60)
+	holder := newClient(t, machines, 5, 60)
 	var names []string
 	for range 20 {
-		names = append(names, etcdtest.NewName())
-		require.NoError(t, holder.Lock(names[len(names)-1], strings.Repeat("v", locker.MaxValue), nil).Err)
+		name := etcdtest.NewName()
+		names = append(names, name)
+		r := holder.Lock(name, strings.Repeat("v", locker.MaxValue), nil)
+		require.NoError(t, r.Err)
 	}
+
 	etcdtest.Eventually(t, "a response exceeds 4 MiB", func() bool {
 		for _, r := range lockAll(c, names) {
 			require.NoError(t, r.Err)

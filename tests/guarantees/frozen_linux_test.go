@@ -32,6 +32,7 @@ func TestFrozenProcess(t *testing.T) {
 		waitForLocks(t)
 		return
 	}
+
 	t.Parallel()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestFrozenProcess$")
 	cmd.Env = append(os.Environ(), frozenEnv+"=1")
@@ -40,29 +41,35 @@ func TestFrozenProcess(t *testing.T) {
 	stdout, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, cmd.Start())
+
 	out := bufio.NewReader(stdout)
 	line, err := out.ReadString('\n')
 	require.NoError(t, err)
 	require.Equal(t, ready, line)
+
 	for range 2 {
 		time.Sleep(time.Second)
 		require.NoError(t, cmd.Process.Signal(unix.SIGSTOP))
-		time.Sleep(6 * time.Second)
+		time.Sleep(6 * time.Second) // longer than the client's timeout
 		require.NoError(t, cmd.Process.Signal(unix.SIGCONT))
 	}
 	time.Sleep(time.Second)
+
 	stdin.Close()
 	failures, err := io.ReadAll(out)
 	require.NoError(t, err)
 	require.NoError(t, cmd.Wait(), "%s", failures)
 }
 
+// errSeen ends a call to Follow at its first callback.
 var errSeen = errors.New("the holder is known")
 
 // waitForLocks acquires and follows locks in many goroutines until standard input is closed.
 func waitForLocks(t *testing.T) {
-	c, ctx := newClient(t, machines, 5, 60), context.Background()
+	c := newClient(t, machines, 5, 60)
+	ctx := context.Background()
 	running, end := context.WithCancel(ctx)
+
 	var working sync.WaitGroup
 	for i := range 20 {
 		own := fmt.Sprint("frozen/", os.Getpid(), "/", i)
@@ -89,6 +96,7 @@ func waitForLocks(t *testing.T) {
 			})
 		}
 	}
+
 	fmt.Print(ready)
 	io.Copy(io.Discard, os.Stdin)
 	end()

@@ -26,7 +26,11 @@ func TestOutage(t *testing.T) {
 	for what, begin := range map[string]func(t *testing.T) (endpoints []string, fail, recover func()){
 		"connections refused": func(t *testing.T) ([]string, func(), func()) {
 			network := etcdtest.NewNetwork(t, machines)
-			return network.Endpoints(), func() { network.Each((*etcdtest.Proxy).Refuse); network.Cut() }, network.Heal
+			refuse := func() {
+				network.Each((*etcdtest.Proxy).Refuse)
+				network.Cut()
+			}
+			return network.Endpoints(), refuse, network.Heal
 		},
 		"unresponsive": func(t *testing.T) ([]string, func(), func()) {
 			network := etcdtest.NewNetwork(t, machines)
@@ -34,29 +38,36 @@ func TestOutage(t *testing.T) {
 		},
 		"members killed": func(t *testing.T) ([]string, func(), func()) {
 			cluster := etcdtest.New(t, etcdtest.Options{Members: 3})
-			return cluster.Endpoints(), func() { require.NoError(t, cluster.Kill(0, 1, 2)) }, func() { require.NoError(t, cluster.Start(0, 1, 2)) }
+			kill := func() { require.NoError(t, cluster.Kill(0, 1, 2)) }
+			restart := func() { require.NoError(t, cluster.Start(0, 1, 2)) }
+			return cluster.Endpoints(), kill, restart
 		},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
 			endpoints, fail, recover := begin(t)
 			clients := map[string]locker.Client{
-				"New": newClient(t, endpoints, 1, 2), "NewFromClient": newClientFrom(t, clientv3.Config{Endpoints: endpoints, Logger: quiet}, 2),
+				"New":           newClient(t, endpoints, 1, 2),
+				"NewFromClient": newClientFrom(t, clientv3.Config{Endpoints: endpoints, Logger: quiet}, 2),
 			}
+
 			fail()
 			first := map[string]chan time.Time{}
 			for kind, c := range clients {
 				first[kind] = make(chan time.Time, 1)
 				go func() {
-					for name := etcdtest.NewName(); !c.Lock(name, "value", nil).Held(); {
+					name := etcdtest.NewName()
+					for !c.Lock(name, "value", nil).Held() {
 					}
 					first[kind] <- time.Now()
 				}()
 			}
+
 			time.Sleep(outage)
 			began := time.Now()
 			recover() // may return shortly after the members start responding
 			back := time.Now()
+
 			for kind, first := range first {
 				got := etcdtest.Receive(t, first)
 				t.Logf("%s: first lock %v after the outage", kind, got.Sub(back))
@@ -72,9 +83,36 @@ func TestOutage(t *testing.T) {
 func TestUnresponsiveConnection(t *testing.T) {
 	t.Parallel()
 	const ttl = 10
+	address, link := startBalancer(t)
+	c := newClient(t, []string{address}, 5, ttl)
+	held := mustLock(t, c, etcdtest.NewName())
+
+	link.SwallowOpen()
+	stalled := time.Now()
+	etcdtest.Eventually(t, "a lock is acquired", func() bool {
+		return c.Lock(etcdtest.NewName(), "value", nil).Held()
+	})
+	took := time.Since(stalled)
+	t.Logf("first lock after %v", took)
+	require.Less(t, took, 6*time.Second)
+
+	afterExpiry := stalled.Add((ttl + 2) * time.Second)
+	select {
+	case <-held.Done:
+		require.Fail(t, "the lock was lost")
+	case <-time.After(time.Until(afterExpiry)):
+		require.NoError(t, held.Unlock())
+	}
+}
+
+// startBalancer starts a TCP load balancer in front of one member. It returns the balancer's
+// address, and the link that carries its connections.
+func startBalancer(t *testing.T) (address string, link *etcdtest.Link) {
+	t.Helper()
 	balancer, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	link := etcdtest.NewLink(strings.TrimPrefix(machines[0], "http://"))
+	link = etcdtest.NewLink(strings.TrimPrefix(machines[0], "http://"))
+
 	accepting := make(chan struct{})
 	go func() {
 		defer close(accepting)
@@ -86,25 +124,13 @@ func TestUnresponsiveConnection(t *testing.T) {
 			link.Serve(conn.(*net.TCPConn))
 		}
 	}()
+
 	t.Cleanup(func() {
 		balancer.Close()
 		<-accepting
 		link.Close()
 	})
-	c := newClient(t, []string{balancer.Addr().String()}, 5, ttl)
-	held := mustLock(t, c, etcdtest.NewName())
-	link.SwallowOpen()
-	stalled := time.Now()
-	etcdtest.Eventually(t, "a lock is acquired", func() bool { return c.Lock(etcdtest.NewName(), "value", nil).Held() })
-	took := time.Since(stalled)
-	t.Logf("first lock after %v", took)
-	require.Less(t, took, 6*time.Second)
-	select {
-	case <-held.Done:
-		require.Fail(t, "the lock was lost")
-	case <-time.After(time.Until(stalled.Add((ttl + 2) * time.Second))):
-		require.NoError(t, held.Unlock())
-	}
+	return balancer.Addr().String(), link
 }
 
 // startProxy starts etcd's gRPC proxy, and returns its address.
@@ -114,11 +140,13 @@ func startProxy(t *testing.T) string {
 	kv, _ := grpcproxy.NewKvProxy(etcd)
 	watches, watchesDone := grpcproxy.NewWatchProxy(t.Context(), zap.NewNop(), etcd)
 	leases, leasesDone := grpcproxy.NewLeaseProxy(t.Context(), etcd)
+
 	server := grpc.NewServer()
 	pb.RegisterKVServer(server, kv)
 	pb.RegisterWatchServer(server, watches)
 	pb.RegisterLeaseServer(server, leases)
 	pb.RegisterMaintenanceServer(server, grpcproxy.NewMaintenanceProxy(etcd))
+
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	go server.Serve(listener)
@@ -133,10 +161,12 @@ func startProxy(t *testing.T) string {
 // Watches don't work through etcd's gRPC proxy, so the client falls back to polling.
 func TestGRPCProxy(t *testing.T) {
 	t.Parallel()
-	direct, proxied, name := newClient(t, machines, 5, 15), newClient(t, []string{startProxy(t)}, 5, 6), etcdtest.NewName()
-	values, quit, watched := make(chan string), make(chan bool), make(chan error, 1)
-	go func() { watched <- proxied.Watch(name, values, quit) }()
+	direct := newClient(t, machines, 5, 15)
+	proxied := newClient(t, []string{startProxy(t)}, 5, 6)
+	name := etcdtest.NewName()
+	values, stopWatch := startWatch(t, proxied, name)
 	require.Equal(t, "", etcdtest.Receive(t, values))
+
 	first := mustLock(t, direct, name)
 	require.Equal(t, "value", etcdtest.Receive(t, values))
 	turn := startWait(t, proxied, name)
@@ -145,6 +175,7 @@ func TestGRPCProxy(t *testing.T) {
 		require.Fail(t, "two holders", "%+v", r)
 	case <-time.After(2 * time.Second): // long enough for the client to poll twice
 	}
+
 	require.True(t, first.Held())
 	require.NoError(t, first.Unlock())
 	r := etcdtest.Receive(t, turn)
@@ -155,6 +186,5 @@ func TestGRPCProxy(t *testing.T) {
 	etcdtest.Receive(t, r.Done)
 	require.ErrorIs(t, r.Cause(), locker.ErrLost)
 	require.Equal(t, "", etcdtest.Receive(t, values))
-	close(quit)
-	require.NoError(t, etcdtest.Receive(t, watched))
+	stopWatch()
 }
