@@ -29,14 +29,17 @@ func TestAPI(t *testing.T) {
 	for _, folder := range []string{".", "lockertest", "extra/gocron", "extra/prometheus"} {
 		current[folder] = api(t, filepath.Join(root(t), folder))
 	}
+
 	commits := releases
 	if testing.Short() {
 		commits = []string{previous}
 	}
+
 	for _, commit := range commits {
 		before := checkout(t, commit)
 		for folder, now := range current {
-			for _, change := range apidiff.Changes(api(t, filepath.Join(before, folder)), now).Changes {
+			old := api(t, filepath.Join(before, folder))
+			for _, change := range apidiff.Changes(old, now).Changes {
 				assert.True(t, change.Compatible, "%s: %s: %s", commit[:7], folder, change.Message)
 			}
 		}
@@ -46,7 +49,12 @@ func TestAPI(t *testing.T) {
 // api returns the exported declarations of the package in dir.
 func api(t *testing.T, dir string) *types.Package {
 	t.Helper()
-	found, err := packages.Load(&packages.Config{Mode: packages.NeedName | packages.NeedTypes, Dir: dir, BuildFlags: []string{"-trimpath"}}, ".")
+	config := &packages.Config{
+		Mode:       packages.NeedName | packages.NeedTypes,
+		Dir:        dir,
+		BuildFlags: []string{"-trimpath"},
+	}
+	found, err := packages.Load(config, ".")
 	require.NoError(t, err)
 	require.Len(t, found, 1)
 	require.Empty(t, found[0].Errors)

@@ -31,11 +31,14 @@ func TestCommand(t *testing.T) {
 // exit status from both.
 func TestScripts(t *testing.T) {
 	long(t)
-	before, current := build(t, checkout(t, previous), "./cmd/locker"), build(t, root(t), "./cmd/locker")
+	before := build(t, checkout(t, previous), "./cmd/locker")
+	current := build(t, root(t), "./cmd/locker")
+
 	for _, name := range []string{"run", "list", "watch", "get", "release", "check", "top"} {
 		flags := flagOfHelp.FindAllString(outcome(t, before, "help "+name), -1)
 		require.NotEmpty(t, flags)
-		assert.Subset(t, flagOfHelp.FindAllString(outcome(t, current, "help "+name), -1), flags, name)
+		currentFlags := flagOfHelp.FindAllString(outcome(t, current, "help "+name), -1)
+		assert.Subset(t, currentFlags, flags, name)
 	}
 
 	client, err := locker.New(machines, 5, 60, t.Context())
@@ -43,6 +46,7 @@ func TestScripts(t *testing.T) {
 	defer client.Close()
 	held := etcdtest.NewName()
 	require.Equal(t, locker.Success, client.Lock(held, "the holder", nil).Msg)
+
 	unresponsive, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections but never responds
 	require.NoError(t, err)
 	defer unresponsive.Close()
@@ -78,8 +82,15 @@ func TestScripts(t *testing.T) {
 		"check FREE >&2",
 		"check -within 0 FREE >&2",
 	} {
-		args = strings.NewReplacer("FREE", etcdtest.NewName(), "HELD", held, "UNRESPONSIVE", unresponsive.Addr().String()).Replace(args)
-		old, now := outcome(t, before, args), outcome(t, current, args)
+		placeholders := strings.NewReplacer(
+			"FREE", etcdtest.NewName(),
+			"HELD", held,
+			"UNRESPONSIVE", unresponsive.Addr().String(),
+		)
+		args = placeholders.Replace(args)
+
+		old := outcome(t, before, args)
+		now := outcome(t, current, args)
 		if strings.Contains(args, "-json") {
 			now = sameFields(t, old, now)
 		}
@@ -91,14 +102,17 @@ func TestScripts(t *testing.T) {
 // two differ only in added fields or field order. Programs that parse JSON ignore both.
 func sameFields(t *testing.T, old, now string) string {
 	t.Helper()
-	before, after := strings.SplitAfter(old, "\n"), strings.SplitAfter(now, "\n")
+	before := strings.SplitAfter(old, "\n")
+	after := strings.SplitAfter(now, "\n")
 	require.Len(t, after, len(before))
+
 	for i, line := range before {
 		var fields, values map[string]json.RawMessage
 		if json.Unmarshal([]byte(line), &fields) != nil {
 			continue // the exit status
 		}
 		require.NoError(t, json.Unmarshal([]byte(after[i]), &values))
+
 		same := true
 		for name, value := range fields {
 			same = same && string(values[name]) == string(value)
@@ -116,6 +130,7 @@ func outcome(t *testing.T, program, args string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "sh", "-c", "$LOCKER "+args)
 	cmd.Env = append(os.Environ(), "LOCKER="+program, "ETCDCTL_ENDPOINTS="+strings.Join(machines, ","))
+
 	out, err := cmd.Output()
 	if err != nil {
 		require.ErrorAs(t, err, new(*exec.ExitError))

@@ -19,7 +19,8 @@ import (
 // of those names, built with that version.
 func testDetached(t *testing.T, worker, try string) {
 	t.Parallel()
-	ctx, lock := t.Context(), newLock(t, 1)
+	ctx := t.Context()
+	lock := newLock(t, 1)
 	client, err := locker.New(machines, 10, 60, ctx)
 	require.NoError(t, err)
 	defer client.Close()
@@ -30,15 +31,6 @@ func testDetached(t *testing.T, worker, try string) {
 		out, err := cmd.Output()
 		require.NoError(t, err)
 		return strings.TrimSpace(string(out))
-	}
-	enqueue := func() int {
-		number := lock.start(t, worker)
-		etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool { return len(lock.keysOf(t, number)) > 0 })
-		return number
-	}
-	finish := func(number int) { // the worker fails if it has lost the lock
-		require.NoError(t, lock.workers[number].input.Close())
-		require.NoError(t, lock.workers[number].Wait())
 	}
 	acquire := func() locker.Report {
 		r := client.TryLock(ctx, lock.name, "current")
@@ -55,11 +47,11 @@ func testDetached(t *testing.T, worker, try string) {
 	// One waiter queues before Detach and one after it. Release serves them in order.
 	r := acquire()
 	require.False(t, syncutil.Closed(r.Contended()))
-	first := enqueue()
+	first := lock.enter(t, worker)
 	etcdtest.ReceiveWithin(t, r.Contended(), soon)
 	token, err := r.Detach(ctx, time.Hour)
 	require.NoError(t, err)
-	second := enqueue()
+	second := lock.enter(t, worker)
 	require.Equal(t, token, holder().Token)
 	require.NoError(t, client.Release(ctx, lock.name, token))
 	require.Equal(t, first, lock.holder(t))
@@ -70,9 +62,9 @@ func testDetached(t *testing.T, worker, try string) {
 	require.ErrorIs(t, err, locker.ErrLost)
 	require.ErrorIs(t, client.Release(ctx, lock.name, attached.Token), locker.ErrLost)
 	require.Equal(t, attached, holder())
-	finish(first)
+	lock.finish(t, first) // the worker fails if it has lost the lock
 	require.Equal(t, second, lock.holder(t))
-	finish(second)
+	lock.finish(t, second)
 
 	// With an empty queue, only the detached lock itself can reject a try-lock.
 	token, err = acquire().Detach(ctx, time.Hour)
@@ -83,12 +75,12 @@ func testDetached(t *testing.T, worker, try string) {
 	// A waiter gets the lock when it expires, and no sooner.
 	const ttl = 2 * time.Second
 	r = acquire()
-	third := enqueue()
+	third := lock.enter(t, worker)
 	began := time.Now()
 	_, err = r.Detach(ctx, ttl)
 	require.NoError(t, err)
 	require.Equal(t, third, lock.holder(t))
 	require.GreaterOrEqual(t, time.Since(began), ttl)
-	finish(third)
+	lock.finish(t, third)
 	require.Empty(t, lock.keys(t))
 }

@@ -23,14 +23,25 @@ func TestForeignCluster(t *testing.T) {
 		command  []string
 		prefixes int // how many unique prefixes it writes under
 	}{
-		"library": {[]string{"go", "test", "-C", root(t), "-count=1", "-v", "-run=^(TestTour|TestReport_Compare|ExampleReport_Guard)$", "."}, 1},
+		"library": {
+			command: []string{
+				"go", "test", "-C", root(t), "-count=1", "-v",
+				"-run=^(TestTour|TestReport_Compare|ExampleReport_Guard)$", ".",
+			},
+			prefixes: 1,
+		},
 		// The subtests of TestReleasedTests take minutes to compile, so this selects none of them.
-		"suite": {[]string{os.Args[0], "-test.v", "-test.run=^TestReleasedTests$/^$|^TestChildEnvironment$"}, 0},
+		"suite": {
+			command:  []string{os.Args[0], "-test.v", "-test.run=^TestReleasedTests$/^$|^TestChildEnvironment$"},
+			prefixes: 0,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			ctx, endpoints := t.Context(), etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
+			ctx := t.Context()
+			endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
 			etcd := etcdtest.Connect(t, endpoints)
+
 			lease, err := etcd.Grant(ctx, 3600)
 			require.NoError(t, err)
 			for key, id := range map[string]clientv3.LeaseID{"app/config": clientv3.NoLease, "app/session": lease.ID} {
@@ -41,8 +52,12 @@ func TestForeignCluster(t *testing.T) {
 			require.NoError(t, err)
 
 			cmd := exec.CommandContext(ctx, c.command[0], c.command[1:]...)
-			cmd.Env = append(os.Environ(), "LOCKER_TEST_CLUSTER=", // as if started from a shell
-				"LOCKER_ENDPOINTS="+endpoints[0], "ETCDCTL_ENDPOINTS="+endpoints[0], "ETCDCTL_USER=developer")
+			cmd.Env = append(os.Environ(),
+				"LOCKER_TEST_CLUSTER=", // as if started from a shell
+				"LOCKER_ENDPOINTS="+endpoints[0],
+				"ETCDCTL_ENDPOINTS="+endpoints[0],
+				"ETCDCTL_USER=developer",
+			)
 			out, err := cmd.CombinedOutput()
 			assert.NoError(t, err, "%s", out)
 			assert.Contains(t, string(out), "--- PASS: ")
@@ -50,6 +65,7 @@ func TestForeignCluster(t *testing.T) {
 			after, err := etcd.Get(ctx, "app/", clientv3.WithPrefix())
 			require.NoError(t, err)
 			assert.Equal(t, before.Kvs, after.Kvs)
+
 			prefixes := map[string]bool{}
 			for _, key := range writtenSince(t, etcd, before.Header.Revision) {
 				prefix := uniquePrefix.FindString(key)
@@ -69,6 +85,7 @@ func writtenSince(t *testing.T, etcd *clientv3.Client, revision int64) (keys []s
 	t.Helper()
 	end, err := etcd.Put(t.Context(), "end of history", "")
 	require.NoError(t, err)
+
 	history := etcd.Watch(t.Context(), "", clientv3.WithPrefix(), clientv3.WithRev(revision+1))
 	for {
 		resp := etcdtest.Receive(t, history)
@@ -85,10 +102,12 @@ func writtenSince(t *testing.T, etcd *clientv3.Client, revision int64) (keys []s
 // A program that a test starts finds the suite's cluster in its environment, and none of the
 // developer's settings.
 func TestChildEnvironment(t *testing.T) {
-	out, err := exec.CommandContext(t.Context(), "sh", "-c", `echo $LOCKER_ENDPOINTS $ETCDCTL_ENDPOINTS $ETCDCTL_USER`).Output()
+	script := `echo $LOCKER_ENDPOINTS $ETCDCTL_ENDPOINTS $ETCDCTL_USER`
+	out, err := exec.CommandContext(t.Context(), "sh", "-c", script).Output()
 	require.NoError(t, err)
 	list := strings.Join(machines, ",")
 	require.Equal(t, []string{list, list}, strings.Fields(string(out)))
+
 	_, err = etcdtest.Connect(t, machines).Put(t.Context(), "child-environment", "") // for TestForeignCluster to find
 	require.NoError(t, err)
 }

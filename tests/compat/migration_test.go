@@ -13,7 +13,9 @@ import (
 // version from the name that it is invoked by.
 func TestMigration(t *testing.T) {
 	long(t)
-	worker, dir := build(t, filepath.Join(root(t), "tests", "compat"), "./worker", "-tags=migration"), t.TempDir()
+	worker := build(t, programsDir(t), "./worker", "-tags=migration")
+	dir := t.TempDir()
+
 	for _, versions := range [][3]string{{"Mutex", "Do+Mutex", "Do"}, {"Election", "Lead+Election", "Lead"}} {
 		var programs []string
 		for _, version := range versions {
@@ -21,6 +23,7 @@ func TestMigration(t *testing.T) {
 			require.NoError(t, os.Symlink(worker, program))
 			programs = append(programs, program)
 		}
+
 		t.Run(versions[0]+" to "+versions[1], func(t *testing.T) { testContention(t, programs[0], programs[1]) })
 		t.Run(versions[1]+" to "+versions[2], func(t *testing.T) { testContention(t, programs[1], programs[2]) })
 	}

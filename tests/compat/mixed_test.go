@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -42,15 +41,24 @@ type deploy struct {
 // testMixedRuns checks that the CLI and the library of commit share every kind of lock with the
 // current CLI and library, in both directions, and that both CLIs report the same state.
 func testMixedRuns(t *testing.T, commit string) {
-	folder, before := filepath.Join(root(t), "tests", "compat"), checkout(t, commit)
-	for _, program := range []string{"runner", "shares"} {
-		require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))
-	}
+	folder := programsDir(t)
+	before := checkout(t, commit, "runner", "shares")
 	d := deploy{
-		version{"earlier", build(t, before, "./cmd/locker"), build(t, before, "./runner"), build(t, before, "./shares")},
-		version{"current", build(t, root(t), "./cmd/locker"), build(t, folder, "./runner"), build(t, folder, "./shares")},
-		commit == firstRuns,
+		earlier: version{
+			name:   "earlier",
+			cli:    build(t, before, "./cmd/locker"),
+			runner: build(t, before, "./runner"),
+			shares: build(t, before, "./shares"),
+		},
+		current: version{
+			name:   "current",
+			cli:    build(t, root(t), "./cmd/locker"),
+			runner: build(t, folder, "./runner"),
+			shares: build(t, folder, "./shares"),
+		},
+		predatesStatus: commit == firstRuns,
 	}
+
 	parallel := func(name string, test func(t *testing.T)) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -85,17 +93,21 @@ func (d deploy) testLock(t *testing.T, a, b string) {
 	l := newLock(t, 0)
 	l.acquire(t, a)
 	require.Equal(t, busy, l.try(t, b, ""))
+
 	for _, program := range []string{b, a, b} {
 		l.enqueue(t, program)
 	}
 	d.requireSame(t, "list -json "+l.name)
 	d.requireSame(t, "get "+l.name)
+
 	for i := range 3 {
 		l.finish(t, i)
 		require.Equal(t, i+1, l.holder(t))
 	}
 	l.finish(t, 3)
-	require.IsIncreasing(t, l.requireHistory(t, "+0 -0 +1 -1 +2 -2 +3 -3"))
+
+	tokens := l.requireHistory(t, "+0 -0 +1 -1 +2 -2 +3 -3")
+	require.IsIncreasing(t, tokens)
 }
 
 // testSemaphore fills two slots with a and b. Each slot then passes to a waiter of the other one.
@@ -104,9 +116,11 @@ func (d deploy) testSemaphore(t *testing.T, a, b string) {
 	l.acquire(t, a, "-n=2")
 	l.acquire(t, b, "-n=2")
 	require.Equal(t, busy, l.try(t, b, "-n=2"))
+
 	l.enqueue(t, b, "-n=2")
 	l.enqueue(t, a, "-n=2")
 	d.requireSame(t, "list -json "+l.name)
+
 	for i := range 2 {
 		l.finish(t, i)
 		require.Equal(t, i+2, l.holder(t))
@@ -124,11 +138,13 @@ func (d deploy) testRWLock(t *testing.T, a, b string) {
 	l.acquire(t, a, "-s")
 	l.finish(t, 0)
 	require.Equal(t, busy, l.try(t, b, "-x"))
+
 	l.enqueue(t, b, "-x")
 	require.Equal(t, busy, l.try(t, a, "-s"))
 	l.enqueue(t, a, "-x")
 	l.enqueue(t, b, "-s")
 	d.requireSame(t, "list -json "+l.name)
+
 	for i := 1; i < 4; i++ {
 		l.finish(t, i)
 		require.Equal(t, i+1, l.holder(t))
@@ -142,10 +158,16 @@ func (d deploy) testRWLock(t *testing.T, a, b string) {
 func (d deploy) testJob(t *testing.T, a, b, cli string) {
 	l := newLock(t, 0)
 	t.Cleanup(func() { l.etcd.Delete(l.etcd.Ctx(), l.name, clientv3.WithPrefix()) })
+
 	tick := func(day int) string { return fmt.Sprintf("2020-01-%02dT00:00:00Z", day) }
-	const ran, failed, skipped = "ran\n" + succeeded, "ran\nexit status 7", succeeded
+	const (
+		ran     = "ran\n" + succeeded
+		failed  = "ran\nexit status 7"
+		skipped = succeeded
+	)
 	job := func(program string, day, status int) string {
-		return outcome(t, program, fmt.Sprintf("run -value=day%d -once=%s %s -- sh -c 'echo ran; exit %d'", day, tick(day), l.name, status))
+		const args = "run -value=day%d -once=%s %s -- sh -c 'echo ran; exit %d'"
+		return outcome(t, program, fmt.Sprintf(args, day, tick(day), l.name, status))
 	}
 	check := func(status string) {
 		t.Helper()
@@ -153,14 +175,16 @@ func (d deploy) testJob(t *testing.T, a, b, cli string) {
 			require.Equal(t, status, outcome(t, cli, "check -within 876000h "+l.name+" >&2"))
 		}
 	}
-	requireLast := func(day int, failing bool) {
+	requireLastSuccess := func(day int) {
 		t.Helper()
 		check(succeeded)
 		require.Contains(t, d.requireSame(t, "list -jobs -json "+l.name), `"tick":"`+tick(day)+`"`)
 		d.requireSame(t, "check -prometheus "+l.name+" | grep ^locker_job_finished_timestamp_seconds")
-		if !failing {
-			require.NotContains(t, outcome(t, d.current.cli, "list -jobs -json "+l.name), "failing_since")
-		}
+	}
+	requireHealthy := func(day int) {
+		t.Helper()
+		requireLastSuccess(day)
+		require.NotContains(t, outcome(t, d.current.cli, "list -jobs -json "+l.name), "failing_since")
 	}
 
 	// A failure leaves the tick due. The current version records it before there is a tick key.
@@ -173,16 +197,16 @@ func (d deploy) testJob(t *testing.T, a, b, cli string) {
 	}
 	require.Equal(t, ran, job(b, 1, 0))
 	require.Equal(t, skipped, job(a, 1, 0))
-	requireLast(1, false)
+	requireHealthy(1)
 
 	require.Equal(t, failed, job(b, 2, 7))
-	requireLast(1, true)
+	requireLastSuccess(1)
 	require.Equal(t, succeeded, outcome(t, d.earlier.cli, "list -json "+l.name), "the job's keys are not locks")
 	require.Equal(t, "exit status 1", outcome(t, d.earlier.cli, "get "+l.name))
 	require.Equal(t, ran, job(a, 2, 0))
 	require.Equal(t, skipped, job(b, 2, 0))
 	require.Equal(t, skipped, job(b, 1, 0))
-	requireLast(2, false)
+	requireHealthy(2)
 
 	// A client that starts during a run doesn't repeat it.
 	l.acquire(t, a, "-once="+tick(3))
@@ -193,27 +217,30 @@ func (d deploy) testJob(t *testing.T, a, b, cli string) {
 	history, err := os.ReadFile(l.store)
 	require.NoError(t, err)
 	require.Regexp(t, `^\+0 \d+\n-0\n$`, string(history))
-	requireLast(3, false)
+	requireHealthy(3)
 
 	// Deleting the tick key resets the job, even though its other keys remain.
 	require.Equal(t, succeeded, outcome(t, cli, "release -force "+l.name+"/.once >&2"))
 	check("exit status 2")
 	require.Equal(t, ran, job(a, 2, 0))
 	require.Equal(t, skipped, job(b, 2, 0))
-	requireLast(2, false)
+	requireHealthy(2)
 }
 
 // testPartitions checks that a semaphore's holder and a Share replica of the same name exclude each
 // other, because partitions are slots.
 func (d deploy) testPartitions(t *testing.T, program, shares string) {
-	l, f := newLock(t, 0), newFleet(t)
+	l := newLock(t, 0)
+	f := newFleet(t)
 	f.name = l.name
 	l.acquire(t, program, "-n=3")
+
 	f.start(shares, "replica", 3)
-	f.await(3, 0)
+	f.await(3, anyShare)
 	require.Len(t, l.keysOf(t, 0), 1)
 	require.Equal(t, busy, l.try(t, program, "-n=3"))
 	d.requireSame(t, "list -json "+l.name)
+
 	l.finish(t, 0)
 	f.await(3, 1)
 	f.stop("replica")
@@ -226,8 +253,10 @@ func testForcedRelease(t *testing.T, program, cli string) {
 	l := newLock(t, 0)
 	l.acquire(t, program, "-ttl=9s")
 	l.enqueue(t, program)
+
 	require.Equal(t, succeeded, outcome(t, cli, "release -force "+l.name+" >&2"))
 	require.Equal(t, 1, l.holder(t))
+
 	l.workers[0].input.Close() // if its command were still running, it would now log its end
 	require.EqualError(t, l.workers[0].Wait(), lost)
 	l.finish(t, 1)
@@ -236,7 +265,9 @@ func testForcedRelease(t *testing.T, program, cli string) {
 
 // testDetached checks that the earlier CLI waits for a detached lock, and can force-release it.
 func (d deploy) testDetached(t *testing.T) {
-	ctx, l, cli := t.Context(), newLock(t, 0), d.earlier.cli
+	ctx := t.Context()
+	l := newLock(t, 0)
+	cli := d.earlier.cli
 	client, err := locker.New(machines, 10, 60, ctx)
 	require.NoError(t, err)
 	defer client.Close()
@@ -253,6 +284,7 @@ func (d deploy) testDetached(t *testing.T) {
 	l.enqueue(t, cli)
 	require.Equal(t, "detached\n"+succeeded, d.requireSame(t, "get "+l.name))
 	d.requireSame(t, "list -json "+l.name+` | sed 's/"expires_in":[0-9]*/"expires_in":0/'`) // it counts down
+
 	_, err = client.Extend(ctx, l.name, h.Token)
 	require.NoError(t, err)
 	require.NoError(t, client.Release(ctx, l.name, h.Token))
@@ -278,11 +310,15 @@ func (d deploy) testDetached(t *testing.T) {
 	// as it does for any holder that sends no keepalives. The overwrite invalidates the token.
 	release := exec.CommandContext(ctx, cli, "release", "-endpoints", strings.Join(machines, ","), "-force", l.name)
 	require.NoError(t, release.Start())
-	etcdtest.EventuallyWithin(t, soon, "the key has been overwritten", func() bool { return l.keys(t)[0].ModRevision > h.Token })
+	etcdtest.EventuallyWithin(t, soon, "the key has been overwritten", func() bool {
+		return l.keys(t)[0].ModRevision > h.Token
+	})
+
 	_, err = client.Extend(ctx, l.name, h.Token)
 	require.ErrorIs(t, err, locker.ErrLost)
 	require.ErrorIs(t, client.Release(ctx, l.name, h.Token), locker.ErrLost)
 	require.Equal(t, busy, l.try(t, d.current.cli, ""))
+
 	_, err = l.etcd.Revoke(ctx, clientv3.LeaseID(h.Lease))
 	require.NoError(t, err)
 	require.NoError(t, release.Wait())
@@ -295,7 +331,9 @@ func (d deploy) requireSame(t *testing.T, args string) string {
 	t.Helper()
 	old := outcome(t, d.earlier.cli, args)
 	require.Contains(t, old, "\n"+succeeded, args)
-	require.Equal(t, old, sameFields(t, old, outcome(t, d.current.cli, args)), args)
+
+	now := outcome(t, d.current.cli, args)
+	require.Equal(t, old, sameFields(t, old, now), args)
 	return old
 }
 
@@ -306,6 +344,7 @@ func (l *lock) run(t *testing.T, program string, flags ...string) int {
 	const script = `echo "+$0 $LOCKER_TOKEN" >>"$1"; echo $0; read line; echo "-$0" >>"$1"`
 	number := strconv.Itoa(len(l.workers))
 	args := append([]string{"run", "-value=" + number}, flags...)
+
 	cmd := exec.Command(program, append(args, l.name, "--", "sh", "-c", script, number, l.store)...)
 	cmd.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+strings.Join(machines, ","))
 	return l.launch(t, cmd)
@@ -314,7 +353,8 @@ func (l *lock) run(t *testing.T, program string, flags ...string) int {
 // acquire is like run, but waits until the worker holds the lock.
 func (l *lock) acquire(t *testing.T, program string, flags ...string) {
 	t.Helper()
-	require.Equal(t, l.run(t, program, flags...), l.holder(t))
+	number := l.run(t, program, flags...)
+	require.Equal(t, number, l.holder(t))
 }
 
 // enqueue is like run, but waits until the worker has a queue entry or the door. A reader key
@@ -322,8 +362,9 @@ func (l *lock) acquire(t *testing.T, program string, flags ...string) {
 func (l *lock) enqueue(t *testing.T, program string, flags ...string) {
 	t.Helper()
 	number := l.run(t, program, flags...)
+	showsWaiting := func(kv *mvccpb.KeyValue) bool { return !strings.Contains(string(kv.Key), "/.rw/reader/") }
 	etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool {
-		return slices.ContainsFunc(l.keysOf(t, number), func(kv *mvccpb.KeyValue) bool { return !strings.Contains(string(kv.Key), "/.rw/reader/") })
+		return slices.ContainsFunc(l.keysOf(t, number), showsWaiting)
 	})
 }
 
@@ -333,7 +374,7 @@ func (l *lock) try(t *testing.T, program, flags string) string {
 	return outcome(t, program, "run -try "+flags+" "+l.name+" -- echo ran")
 }
 
-// finish lets a worker's command exit, and requires that the worker succeeds.
+// finish ends a worker's last turn, and requires that the worker succeeds.
 func (l *lock) finish(t *testing.T, number int) {
 	t.Helper()
 	require.NoError(t, l.workers[number].input.Close())
@@ -346,15 +387,18 @@ func (l *lock) requireHistory(t *testing.T, want string) (tokens []int64) {
 	t.Helper()
 	text, err := os.ReadFile(l.store)
 	require.NoError(t, err)
+
 	var events []string
 	for line := range strings.Lines(string(text)) {
 		var event string
 		var token int64
-		if n, _ := fmt.Sscan(line, &event, &token); n == 2 {
+		fields, _ := fmt.Sscan(line, &event, &token)
+		if fields == 2 { // only a start has a token
 			tokens = append(tokens, token)
 		}
 		events = append(events, event)
 	}
+
 	require.Equal(t, want, strings.Join(events, " "))
 	require.Empty(t, l.keys(t))
 	return tokens

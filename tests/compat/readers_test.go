@@ -18,20 +18,22 @@ import (
 // holder.
 func TestReaders(t *testing.T) {
 	t.Parallel()
-	folder := filepath.Join(root(t), "tests", "compat")
-	current := build(t, folder, "./readers")
+	current := build(t, programsDir(t), "./readers")
 	programs := []string{current, current}
 	for _, commit := range since(firstShares) {
-		before := checkout(t, commit)
-		require.NoError(t, os.CopyFS(filepath.Join(before, "readers"), os.DirFS(filepath.Join(folder, "readers"))))
+		before := checkout(t, commit, "readers")
 		programs = append(programs, build(t, before, "./readers"))
 	}
-	name, file := etcdtest.NewName(), filepath.Join(t.TempDir(), "file")
+
+	name := etcdtest.NewName()
+	file := filepath.Join(t.TempDir(), "file")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
+
 	var running sync.WaitGroup
 	for _, program := range programs {
 		running.Go(func() {
-			out, err := exec.CommandContext(t.Context(), program, strings.Join(machines, ","), name, file).CombinedOutput()
+			cmd := exec.CommandContext(t.Context(), program, strings.Join(machines, ","), name, file)
+			out, err := cmd.CombinedOutput()
 			assert.NoError(t, err, "%s", out)
 		})
 	}

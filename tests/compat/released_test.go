@@ -51,14 +51,22 @@ func TestReleasedTests(t *testing.T) {
 		{previous, "tests/command", ".", []string{"tests/command/*_test.go"}}, // builds the current CLI
 	} {
 		t.Run(c.commit[:7]+" "+path.Join(c.module, c.pkg), func(t *testing.T) {
+			dir := filepath.Join(root(t), c.module)
 			program := filepath.Join(t.TempDir(), "released.test")
+			overlayFile := overlay(t, c.commit, c.files)
+
 			// The earlier test helpers find the repository with runtime.Caller, which -trimpath breaks.
-			run(t, exec.CommandContext(t.Context(), "go", "test", "-C", filepath.Join(root(t), c.module), "-trimpath=false", "-vet=off", "-overlay", overlay(t, c.commit, c.files), "-c", "-o", program, c.pkg))
-			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern())
-			cmd.Dir = filepath.Join(root(t), c.module)
+			compile := exec.CommandContext(t.Context(), "go", "test", "-C", dir, "-trimpath=false", "-vet=off",
+				"-overlay", overlayFile, "-c", "-o", program, c.pkg)
+			run(t, compile)
+
 			// The earlier tests use fixed keys and leave some behind, so each package gets a new cluster.
-			cmd.Env = append(os.Environ(), etcdtest.Variables(etcdtest.New(t, etcdtest.Options{}).Endpoints())...)
+			cluster := etcdtest.New(t, etcdtest.Options{})
+			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern())
+			cmd.Dir = dir
+			cmd.Env = append(os.Environ(), etcdtest.Variables(cluster.Endpoints())...)
 			out, err := cmd.CombinedOutput()
+
 			assert.NoError(t, err, "%s", out)
 			assert.Contains(t, string(out), "\n--- PASS: Test")
 			t.Logf("%d tests and examples passed", strings.Count(string(out), "\n--- PASS: "))
@@ -70,7 +78,10 @@ func TestReleasedTests(t *testing.T) {
 // locker, and replaces the test helpers and the files that match patterns with those of the commit.
 func overlay(t *testing.T, commit string, patterns []string) (file string) {
 	t.Helper()
-	before, current, helpers := checkout(t, commit), root(t), "internal/etcdtest/*.go"
+	const helpers = "internal/etcdtest/*.go"
+	before := checkout(t, commit)
+	current := root(t)
+
 	replace := map[string]string{} // "" hides a file
 	for _, pattern := range append([]string{"*_test.go", helpers}, patterns...) {
 		files, err := filepath.Glob(filepath.Join(current, pattern))
@@ -79,6 +90,7 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 			replace[file] = ""
 		}
 	}
+
 	for _, pattern := range append(patterns, helpers) {
 		files, err := filepath.Glob(filepath.Join(before, pattern))
 		require.NoError(t, err)
@@ -89,15 +101,19 @@ func overlay(t *testing.T, commit string, patterns []string) (file string) {
 			replace[current+name] = file
 		}
 	}
+
 	// This helper depends on internal packages, and only their tests use it.
 	replace[filepath.Join(current, "internal/etcdtest/latency.go")] = ""
+
 	// The CLI's tests run the scripts in its documentation, so they need the commit's own page.
 	if test := replace[filepath.Join(current, "tests/command/page_test.go")]; test != "" {
 		source, err := os.ReadFile(test)
 		require.NoError(t, err)
-		edited := strings.Replace(string(source), `"..", "..", "docs"`, strconv.Quote(filepath.Join(before, "docs")), 1)
+		docs := strconv.Quote(filepath.Join(before, "docs"))
+		edited := strings.Replace(string(source), `"..", "..", "docs"`, docs, 1)
 		require.NoError(t, os.WriteFile(test, []byte(edited), 0o600))
 	}
+
 	text, err := json.Marshal(map[string]any{"Replace": replace})
 	require.NoError(t, err)
 	file = filepath.Join(t.TempDir(), "overlay.json")

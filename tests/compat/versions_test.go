@@ -25,26 +25,30 @@ import (
 // killed.
 func TestVersions(t *testing.T) {
 	t.Parallel()
-	folder := filepath.Join(root(t), "tests", "compat")
-	worker, slots := build(t, folder, "./worker"), build(t, folder, "./worker", "-tags=slots")
-	once, schedule := build(t, folder, "./ticks"), build(t, folder, "./ticks", "-tags=schedule")
+	folder := programsDir(t)
+	worker := build(t, folder, "./worker")
+	slots := build(t, folder, "./worker", "-tags=slots")
+	once := build(t, folder, "./ticks")
+	schedule := build(t, folder, "./ticks", "-tags=schedule")
+
 	for _, commit := range since(firstLocks) {
-		before := checkout(t, commit)
-		for _, program := range []string{"worker", "ticks", "try"} {
-			require.NoError(t, os.CopyFS(filepath.Join(before, program), os.DirFS(filepath.Join(folder, program))))
-		}
-		earlier, try := build(t, before, "./worker"), build(t, before, "./try")
+		before := checkout(t, commit, "worker", "ticks", "try")
+		earlier := build(t, before, "./worker")
+		try := build(t, before, "./try")
 		t.Run(commit[:7]+" first", func(t *testing.T) { testQueue(t, earlier, worker, worker) })
 		t.Run(commit[:7]+" second", func(t *testing.T) { testQueue(t, worker, earlier, worker) })
 		t.Run(commit[:7]+" in contention", func(t *testing.T) { testContention(t, earlier, worker) })
 		t.Run(commit[:7]+" with detached locks", func(t *testing.T) { testDetached(t, earlier, try) })
-		if commit == firstLocks {
+
+		if commit == firstLocks { // predates semaphores and ticks
 			continue
 		}
-		earlierSlots, earlierOnce := build(t, before, "./worker", "-tags=slots"), build(t, before, "./ticks")
+		earlierSlots := build(t, before, "./worker", "-tags=slots")
+		earlierOnce := build(t, before, "./ticks")
 		t.Run(commit[:7]+" in the queue for a slot", func(t *testing.T) { testQueue(t, earlierSlots, slots, slots) })
 		t.Run(commit[:7]+" in contention for slots", func(t *testing.T) { testContention(t, earlierSlots, slots) })
 		t.Run(commit[:7]+" with Once", func(t *testing.T) { testTicks(t, time.Minute, earlierOnce, once) })
+
 		if commit == firstSemaphores { // predates Schedule
 			continue
 		}
@@ -59,10 +63,13 @@ func TestVersions(t *testing.T) {
 func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	t.Parallel()
 	const clients, runs = 3, 3 // clients per version, and successful runs per client
-	name, store := etcdtest.NewName(), filepath.Join(t.TempDir(), "store")
+	name := etcdtest.NewName()
+	store := filepath.Join(t.TempDir(), "store")
+
 	var running []*exec.Cmd
 	for i := range clients * len(programs) {
-		cmd := exec.Command(programs[i%len(programs)], strings.Join(machines, ","), name, strconv.Itoa(i), store, strconv.Itoa(runs))
+		program := programs[i%len(programs)]
+		cmd := exec.Command(program, strings.Join(machines, ","), name, strconv.Itoa(i), store, strconv.Itoa(runs))
 		cmd.Stderr = os.Stderr
 		require.NoError(t, cmd.Start())
 		t.Cleanup(func() {
@@ -74,6 +81,7 @@ func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	for _, cmd := range running {
 		require.NoError(t, cmd.Wait())
 	}
+
 	text, err := os.ReadFile(store)
 	require.NoError(t, err)
 	var finished int64 // the last successful tick, in Unix milliseconds
@@ -83,11 +91,14 @@ func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 		var succeeded bool
 		_, err := fmt.Sscan(line, &tick, &succeeded)
 		require.NoError(t, err)
+
 		require.Greater(t, tick, finished, "%s", text)
 		if interval > 0 && finished > 0 {
 			require.Equal(t, finished+interval.Milliseconds(), tick, "%s", text)
 		}
-		if outcomes[succeeded]++; succeeded {
+
+		outcomes[succeeded]++
+		if succeeded {
 			finished = tick
 		}
 	}
@@ -100,39 +111,39 @@ func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 func testQueue(t *testing.T, even, odd, current string) {
 	t.Parallel()
 	lock := newLock(t, 1)
-	enter := func(program string) {
-		number := lock.start(t, program)
-		etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool { return len(lock.keysOf(t, number)) > 0 })
+	awaitTurn := func(number int) {
+		t.Helper()
+		require.Equal(t, number, lock.holder(t), "the next holder")
 	}
-	turn := func(i int) *worker {
-		require.Equal(t, i, lock.holder(t), "the next holder")
-		return lock.workers[i]
+	takeTurn := func(number int) {
+		t.Helper()
+		awaitTurn(number)
+		lock.finish(t, number)
 	}
-	release := func(w *worker) {
-		require.NoError(t, w.input.Close())
-		require.NoError(t, w.Wait())
-	}
+
 	for range 4 {
-		enter(even)
-		enter(odd)
+		lock.enter(t, even)
+		lock.enter(t, odd)
 	}
-	release(turn(0))
-	release(turn(1))
+	takeTurn(0)
+	takeTurn(1)
 
 	// The holder and the first waiter are killed, and the holder's lease expires first. The lock is
 	// then free, but only the dead waiter is entitled to it. A current client that arrives now
 	// doesn't jump the queue, although an earlier one would.
-	turn(2).kill()
+	awaitTurn(2)
+	lock.workers[2].kill()
 	lock.workers[3].kill()
 	lock.expire(t, 2)
-	enter(current)
+	lock.enter(t, current)
 	lock.expire(t, 3)
-	release(turn(4))
+	takeTurn(4)
 
-	turn(5).kill()
+	awaitTurn(5)
+	lock.workers[5].kill()
 	lock.expire(t, 5)
 	for i := 6; i < len(lock.workers); i++ {
-		release(turn(i))
+		takeTurn(i)
 	}
 	require.Empty(t, lock.keys(t))
 }
@@ -148,18 +159,22 @@ func testContention(t *testing.T, programs ...string) {
 			lock.start(t, program)
 		}
 	}
+
 	victims, others := lock.workers[:len(programs)], lock.workers[len(programs):]
 	for _, w := range others {
 		_, err := io.WriteString(w.input, strings.Repeat("\n", turns-1)) // EOF ends the last turn
 		require.NoError(t, err)
 		require.NoError(t, w.input.Close())
 	}
+
 	for range len(victims) + len(others)*turns {
-		if holder := lock.holder(t); holder < len(victims) {
+		holder := lock.holder(t)
+		if holder < len(victims) {
 			victims[holder].kill()
 			lock.expire(t, holder)
 		}
 	}
+
 	for _, w := range others {
 		require.NoError(t, w.Wait())
 	}
@@ -186,7 +201,13 @@ type worker struct {
 
 func newLock(t *testing.T, slots int) *lock {
 	t.Helper()
-	l := &lock{name: etcdtest.NewName() + "/lock", slots: slots, store: filepath.Join(t.TempDir(), "store"), etcd: etcdtest.Connect(t, machines)}
+	l := &lock{
+		name:  etcdtest.NewName() + "/lock",
+		slots: slots,
+		store: filepath.Join(t.TempDir(), "store"),
+		etcd:  etcdtest.Connect(t, machines),
+	}
+
 	var err error
 	l.output, l.stdout, err = os.Pipe()
 	require.NoError(t, err)
@@ -200,17 +221,32 @@ func newLock(t *testing.T, slots int) *lock {
 // start starts a worker, and returns its number. The worker is killed when the test finishes.
 func (l *lock) start(t *testing.T, program string) int {
 	t.Helper()
-	return l.launch(t, exec.Command(program, strings.Join(machines, ","), l.name, strconv.Itoa(len(l.workers)), l.store, strconv.Itoa(l.slots)))
+	value := strconv.Itoa(len(l.workers))
+	cmd := exec.Command(program, strings.Join(machines, ","), l.name, value, l.store, strconv.Itoa(l.slots))
+	return l.launch(t, cmd)
+}
+
+// enter is like start, but waits until the worker holds the lock or has a queue entry.
+func (l *lock) enter(t *testing.T, program string) int {
+	t.Helper()
+	number := l.start(t, program)
+	etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool {
+		return len(l.keysOf(t, number)) > 0
+	})
+	return number
 }
 
 // launch is like start, for any command that behaves like a worker.
 func (l *lock) launch(t *testing.T, cmd *exec.Cmd) int {
 	t.Helper()
-	number, w := len(l.workers), &worker{Cmd: cmd}
-	w.Stdout, w.Stderr = l.stdout, os.Stderr
+	number := len(l.workers)
+	w := &worker{Cmd: cmd}
+	w.Stdout = l.stdout
+	w.Stderr = os.Stderr
 	var err error
 	w.input, err = w.StdinPipe()
 	require.NoError(t, err)
+
 	require.NoError(t, w.Start())
 	t.Cleanup(w.kill)
 	l.workers = append(l.workers, w)
@@ -254,6 +290,7 @@ func (l *lock) expire(t *testing.T, number int) {
 	t.Helper()
 	keys := l.keysOf(t, number)
 	require.NotEmpty(t, keys)
+
 	for _, kv := range keys {
 		_, err := l.etcd.Revoke(t.Context(), clientv3.LeaseID(kv.Lease))
 		if !errors.Is(err, rpctypes.ErrLeaseNotFound) { // several keys may share a lease

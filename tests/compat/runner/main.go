@@ -30,8 +30,13 @@ var (
 
 func main() {
 	flag.CommandLine.Parse(os.Args[2:])
+	name := flag.Arg(0)
+	argv := flag.Args()[2:] // after the name and --
+	err := run(context.Background(), name, argv)
+
+	// These are the exit statuses of `locker run`.
 	var failed *exec.ExitError
-	switch err := run(context.Background(), flag.Arg(0), flag.Args()[2:]); {
+	switch {
 	case errors.Is(err, locker.ErrLost):
 		os.Exit(74)
 	case errors.As(err, new(locker.LockDenied)):
@@ -44,7 +49,9 @@ func main() {
 }
 
 func run(ctx context.Context, name string, argv []string) (err error) {
-	client, err := locker.New(strings.Split(os.Getenv("ETCDCTL_ENDPOINTS"), ","), 10, int64(ttl.Seconds()), ctx)
+	const timeout = 10 // seconds
+	endpoints := strings.Split(os.Getenv("ETCDCTL_ENDPOINTS"), ",")
+	client, err := locker.New(endpoints, timeout, int64(ttl.Seconds()), ctx)
 	if err != nil {
 		return err
 	}
@@ -52,24 +59,29 @@ func run(ctx context.Context, name string, argv []string) (err error) {
 	if *try {
 		client = client.WaitAtMost(0)
 	}
+
 	command := func(ctx context.Context, token int64) error {
 		cmd := exec.CommandContext(ctx, argv[0], argv[1:]...)
 		cmd.Env = append(os.Environ(), fmt.Sprint("LOCKER_TOKEN=", token))
 		cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
 		return cmd.Run()
 	}
+
 	switch {
 	case *reader:
 		return client.ReadLock(name).Do(ctx, *value, command)
 	case *writer:
 		return client.WriteLock(name).Do(ctx, *value, command)
 	case *slots > 0:
-		return client.Semaphore(name, *slots).Do(ctx, *value, func(ctx context.Context, _ int, token int64) error { return command(ctx, token) })
+		return client.Semaphore(name, *slots).Do(ctx, *value, func(ctx context.Context, _ int, token int64) error {
+			return command(ctx, token)
+		})
 	case *once != "":
 		tick, err := time.Parse(time.RFC3339, *once)
-		if err == nil {
-			_, err = client.Once(ctx, name, *value, tick, command)
+		if err != nil {
+			return err
 		}
+		_, err = client.Once(ctx, name, *value, tick, command)
 		return err
 	}
 	return client.Do(ctx, name, *value, command)

@@ -35,33 +35,41 @@ func run(endpoints []string) error {
 		return err
 	}
 	defer client.Close()
+
 	wanted, err := strconv.Atoi(os.Args[5])
 	if err != nil {
 		return err
 	}
+
 	ctx, end := context.WithCancel(context.Background())
 	defer end()
 	runs := 0
 	return work(ctx, client, os.Args[2], os.Args[3], func(tick time.Time) error {
-		if runs++; runs == 1 {
-			return errors.Join(errFirst, note(tick, false))
+		runs++
+		if runs == 1 {
+			return errors.Join(errFirst, note(tick, false /* failed */))
 		}
 		if runs > wanted {
 			end()
 		}
-		return note(tick, true)
+		return note(tick, true /* succeeded */)
 	})
 }
 
 // work runs the job until ctx is done.
 var work = func(ctx context.Context, client locker.Client, name, value string, job func(tick time.Time) error) error {
-	for tick := time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC); ctx.Err() == nil; {
-		_, err := client.Once(context.Background(), name, value, tick, func(context.Context, int64) error { return job(tick) })
-		if err == nil {
-			tick = tick.Add(time.Minute)
-		} else if !errors.Is(err, errFirst) {
+	tick := time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)
+	for ctx.Err() == nil {
+		_, err := client.Once(context.Background(), name, value, tick, func(context.Context, int64) error {
+			return job(tick)
+		})
+		if errors.Is(err, errFirst) {
+			continue // the tick is still due
+		}
+		if err != nil {
 			return err
 		}
+		tick = tick.Add(time.Minute)
 	}
 	return nil
 }
@@ -73,6 +81,7 @@ func note(tick time.Time, succeeded bool) error {
 		return err
 	}
 	defer file.Close()
+
 	_, err = fmt.Fprintln(file, tick.UnixMilli(), succeeded)
 	return err
 }

@@ -20,7 +20,9 @@ func (often) Next(t time.Time) time.Time {
 
 func init() {
 	work = func(ctx context.Context, client locker.Client, name, value string, job func(tick time.Time) error) error {
-		err := client.Schedule(ctx, name, value, often{}, func(_ context.Context, tick time.Time, _ int64) error { return job(tick) })
+		err := client.Schedule(ctx, name, value, often{}, func(_ context.Context, tick time.Time, _ int64) error {
+			return job(tick)
+		})
 		if errors.Is(err, context.Canceled) {
 			return nil
 		}

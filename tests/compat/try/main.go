@@ -27,6 +27,7 @@ func try(endpoints []string, name string) error {
 	if err != nil {
 		return err
 	}
+
 	r := client.Lock(name, "earlier", nil)
 	value, err := client.Get(name)
 	fmt.Println(r.Msg, value)

@@ -32,7 +32,10 @@ type hold struct {
 
 // acquire waits for the lock. The build tags "slots" and "migration" replace it.
 var acquire = func(client locker.Client, name, value string) hold {
-	return hold{report: client.LockWait(context.Background(), name, value, nil), release: func() error { return client.Unlock(name, nil) }}
+	return hold{
+		report:  client.LockWait(context.Background(), name, value, nil),
+		release: func() error { return client.Unlock(name, nil) },
+	}
 }
 
 func main() {
@@ -48,17 +51,20 @@ func work(endpoints []string, name, value, store string) error {
 	if err != nil {
 		return err
 	}
+
 	in := bufio.NewReader(os.Stdin)
 	for err == nil {
 		h := acquire(client, name, value)
 		if h.report.Err != nil {
 			return h.report.Err
 		}
+
 		err = visit(store+h.slot, value, h.report, in)
-		if e := h.release(); e != nil {
-			return errors.Join(err, e)
+		if releaseErr := h.release(); releaseErr != nil {
+			return errors.Join(err, releaseErr)
 		}
 	}
+
 	if err == io.EOF {
 		err = nil
 	}
@@ -76,6 +82,7 @@ func visit(store, value string, report locker.Report, in *bufio.Reader) error {
 	if err := unix.Flock(int(file.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		return fmt.Errorf("two processes hold the lock: %w", err)
 	}
+
 	var highest int64
 	if _, err := fmt.Fscan(file, &highest); err != nil && err != io.EOF {
 		return err
@@ -86,6 +93,7 @@ func visit(store, value string, report locker.Report, in *bufio.Reader) error {
 	if _, err := file.WriteAt(fmt.Appendln(nil, report.Token), 0); err != nil {
 		return err
 	}
+
 	fmt.Println(value)
 	_, err = in.ReadString('\n')
 	if !report.Held() {

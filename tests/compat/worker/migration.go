@@ -24,6 +24,7 @@ func init() {
 	if err != nil {
 		panic(err)
 	}
+
 	acquire = func(client locker.Client, name, value string) hold {
 		old := name + "/old"
 		mutex := func(ctx context.Context, work task) error {
@@ -32,6 +33,7 @@ func init() {
 				if err := m.Lock(ctx); err != nil {
 					return err
 				}
+
 				// The test identifies a worker's keys by their value.
 				if _, err := etcd.Put(ctx, m.Key(), value, clientv3.WithLease(session.Lease())); err != nil {
 					return err
@@ -39,6 +41,7 @@ func init() {
 				return work(ctx, m.Header().Revision)
 			})
 		}
+
 		election := func(ctx context.Context, work task) error {
 			return inSession(ctx, etcd, func(ctx context.Context, session *concurrency.Session) error {
 				e := concurrency.NewElection(session, old)
@@ -48,18 +51,23 @@ func init() {
 				return work(ctx, e.Rev())
 			})
 		}
+
 		return during(func(ctx context.Context, work task) error {
 			switch version := filepath.Base(os.Args[0]); version {
 			case "Mutex":
 				return mutex(ctx, work)
 			case "Do+Mutex":
-				return client.Do(ctx, name, value, func(ctx context.Context, _ int64) error { return mutex(ctx, work) })
+				return client.Do(ctx, name, value, func(ctx context.Context, _ int64) error {
+					return mutex(ctx, work)
+				})
 			case "Do":
 				return client.Do(ctx, name, value, work)
 			case "Election":
 				return election(ctx, work)
 			case "Lead+Election":
-				return client.Lead(ctx, name, value, func(ctx context.Context, _ int64) error { return election(ctx, work) })
+				return client.Lead(ctx, name, value, func(ctx context.Context, _ int64) error {
+					return election(ctx, work)
+				})
 			case "Lead":
 				return client.Lead(ctx, name, value, work)
 			default:
@@ -77,6 +85,7 @@ func inSession(ctx context.Context, etcd *clientv3.Client, work func(context.Con
 		return err
 	}
 	defer session.Close()
+
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		<-session.Done()
@@ -88,7 +97,9 @@ func inSession(ctx context.Context, etcd *clientv3.Client, work func(context.Con
 // during adapts a function that runs a task under a lock to a hold. The task blocks until the hold
 // is released.
 func during(do func(context.Context, task) error) hold {
-	begun, release, ended := make(chan locker.Report), make(chan struct{}), make(chan error, 1)
+	begun := make(chan locker.Report)
+	release := make(chan struct{})
+	ended := make(chan error, 1)
 	go func() {
 		ended <- do(context.Background(), func(ctx context.Context, token int64) error {
 			begun <- locker.Report{Msg: locker.Success, Token: token, Done: ctx.Done()}
@@ -96,6 +107,7 @@ func during(do func(context.Context, task) error) hold {
 			return nil
 		})
 	}()
+
 	select {
 	case report := <-begun:
 		return hold{report: report, release: func() error {
