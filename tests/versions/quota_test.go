@@ -7,16 +7,21 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/PumpkinSeed/locker"
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 // supported reports whether a version is at least the minimum in docs/operations.md.
 func supported(version string) bool {
 	n := numbers(version)
-	return slices.Compare(n, []int{3, 4, 20}) >= 0 && (n[1] != 5 || n[2] >= 7)
+	minor, patch := n[1], n[2]
+	if minor == 5 && patch < 7 {
+		return false
+	}
+	return slices.Compare(n, []int{3, 4, 20}) >= 0
 }
 
 // A lock can be released while the database is at its quota, on exactly the supported versions.
@@ -24,7 +29,11 @@ func TestReleaseAtTheQuota(t *testing.T) {
 	const quota = 1 << 20
 	for _, s := range servers(t) {
 		t.Run(s.version, func(t *testing.T) {
-			endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Etcd: []string{s.path}, Flags: []string{fmt.Sprint("--quota-backend-bytes=", quota)}}).Endpoints()
+			endpoints := etcdtest.New(t, etcdtest.Options{
+				Members: 1,
+				Etcd:    []string{s.path},
+				Flags:   []string{fmt.Sprint("--quota-backend-bytes=", quota)},
+			}).Endpoints()
 			c, err := locker.New(endpoints, 10, ttl, context.Background())
 			require.NoError(t, err)
 			defer c.Close()
@@ -38,7 +47,8 @@ func TestReleaseAtTheQuota(t *testing.T) {
 			require.ErrorIs(t, err, rpctypes.ErrNoSpace)
 			require.ErrorIs(t, c.Lock("other", "value", nil).Err, rpctypes.ErrNoSpace)
 
-			if err := r.Unlock(); supported(s.version) {
+			err = r.Unlock()
+			if supported(s.version) {
 				require.NoError(t, err)
 			} else {
 				require.ErrorIs(t, err, rpctypes.ErrNoSpace)

@@ -6,9 +6,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/require"
+
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
-	"github.com/stretchr/testify/require"
 )
 
 const (
@@ -27,6 +28,33 @@ func runningVersion(t *testing.T, cluster *etcdtest.Cluster, member int) string 
 	return status.Version
 }
 
+// An outcome is the result of [takeTurns].
+type outcome struct {
+	turns int
+	err   error
+}
+
+// takeTurns acquires and releases a lock until running is done, a call fails, or a fencing token
+// doesn't increase. It always finishes its current turn.
+func takeTurns(running context.Context, t *testing.T, c locker.Client, name string) (o outcome) {
+	var lastToken int64
+	for running.Err() == nil && o.err == nil {
+		r := c.LockWait(t.Context(), name, "value", nil)
+		if r.Err != nil {
+			o.err = r.Err
+			return o
+		}
+		o.turns++
+
+		o.err = c.Unlock(name, nil)
+		if r.Token <= lastToken {
+			o.err = fmt.Errorf("token %d after %d", r.Token, lastToken)
+		}
+		lastToken = r.Token
+	}
+	return o
+}
+
 // A rolling upgrade through all etcd versions doesn't disturb clients that are holding, waiting
 // for, handing off and watching locks.
 func TestRollingUpgrade(t *testing.T) {
@@ -39,6 +67,7 @@ func TestRollingUpgrade(t *testing.T) {
 		return c
 	}
 	holder, waiter, busy := newClient(), newClient(), newClient()
+
 	held := map[string]locker.Report{}
 	for i := range 20 {
 		name := fmt.Sprint("held/", i)
@@ -46,39 +75,21 @@ func TestRollingUpgrade(t *testing.T) {
 		require.NoError(t, r.Err)
 		held[name] = r
 	}
-	values, watched := make(chan string), make(chan error, 1)
+
+	values := make(chan string)
+	watched := make(chan error, 1)
 	quit := make(chan bool)
 	go func() { watched <- waiter.Watch("held/0", values, quit) }()
 	require.Equal(t, "value", etcdtest.ReceiveWithin(t, values, soon))
+
 	waited := make(chan locker.Report, 1)
 	go func() { waited <- waiter.LockWait(t.Context(), "held/1", "next", nil) }()
 
 	// Hand a lock back and forth throughout the upgrade.
 	ctx, stop := context.WithCancel(t.Context())
-	type outcome struct {
-		turns int
-		last  int64
-		err   error
-	}
 	outcomes := make(chan outcome, 2)
 	for _, c := range []locker.Client{busy, waiter} {
-		go func() {
-			var o outcome
-			for ctx.Err() == nil && o.err == nil {
-				r := c.LockWait(t.Context(), "busy", "value", nil)
-				if o.err = r.Err; o.err == nil {
-					if r.Token <= o.last {
-						o.err = fmt.Errorf("token %d after %d", r.Token, o.last)
-					}
-					o.last = r.Token
-					o.turns++
-					if err := c.Unlock("busy", nil); o.err == nil {
-						o.err = err
-					}
-				}
-			}
-			outcomes <- o
-		}()
+		go func() { outcomes <- takeTurns(ctx, t, c, "busy") }()
 	}
 
 	for i, s := range all {
@@ -88,6 +99,7 @@ func TestRollingUpgrade(t *testing.T) {
 				require.NoError(t, cluster.StartWith(member, s.path))
 			}
 			require.Equal(t, s.version, runningVersion(t, cluster, member))
+
 			for name, r := range held {
 				require.True(t, r.Held(), "%s with member %d at etcd %s", name, member, s.version)
 			}
@@ -106,12 +118,15 @@ func TestRollingUpgrade(t *testing.T) {
 		t.Log(o.turns, "turns")
 		require.Greater(t, o.turns, 20)
 	}
+
+	// The wait and the watch are still running, and each notices its lock's release.
 	require.Empty(t, waited)
 	require.Empty(t, watched)
 	require.NoError(t, holder.Unlock("held/1", nil))
 	r := etcdtest.ReceiveWithin(t, waited, soon)
 	require.NoError(t, r.Err)
 	require.Greater(t, r.Token, held["held/1"].Token)
+
 	require.NoError(t, holder.Unlock("held/0", nil))
 	require.Equal(t, "", etcdtest.ReceiveWithin(t, values, soon), "the next value from Watch")
 	close(quit)

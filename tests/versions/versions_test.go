@@ -16,9 +16,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/api/v3/version"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
 func TestMain(m *testing.M) { etcdtest.Main(m) }
@@ -41,18 +42,20 @@ var tools = []struct{ release, module, name string }{
 // servers returns all available etcd servers, oldest first.
 func servers(t *testing.T) []server {
 	t.Helper()
-	all := []server{{version.Version, "self"}}
+	all := []server{{version: version.Version, path: "self"}}
 	for _, tool := range tools {
 		path := output(t, tool.module, "go", "tool", "-n", tool.name)
-		s := server{versionOf(t, path), path}
+		s := server{version: versionOf(t, path), path: path}
 		require.True(t, strings.HasPrefix(s.version, tool.release), "%+v is %+v", tool, s)
 		all = append(all, s)
 	}
+
 	if path, err := exec.LookPath("etcd"); err == nil {
-		all = append(all, server{versionOf(t, path), path})
+		all = append(all, server{version: versionOf(t, path), path: path})
 	} else {
 		t.Log("no etcd is installed on this machine:", err)
 	}
+
 	slices.SortFunc(all, func(a, b server) int { return slices.Compare(numbers(a.version), numbers(b.version)) })
 	for _, s := range all {
 		t.Logf("etcd %s: %s", s.version, s.path)
@@ -63,7 +66,8 @@ func servers(t *testing.T) []server {
 // versionOf returns the version of an etcd binary.
 func versionOf(t *testing.T, path string) string {
 	t.Helper()
-	match := regexp.MustCompile(`etcd Version: (\S+)`).FindStringSubmatch(output(t, "", path, "--version"))
+	printed := output(t, "", path, "--version")
+	match := regexp.MustCompile(`etcd Version: (\S+)`).FindStringSubmatch(printed)
 	require.NotNil(t, match, path)
 	return match[1]
 }
@@ -82,6 +86,7 @@ func output(t *testing.T, dir, name string, args ...string) string {
 	cmd.Dir = dir
 	var stderr bytes.Buffer
 	cmd.Stderr = &stderr
+
 	out, err := cmd.Output()
 	require.NoError(t, err, stderr.String())
 	return strings.TrimSpace(string(out))
@@ -111,10 +116,13 @@ func TestClients(t *testing.T) {
 	for _, client := range clients {
 		tests := filepath.Join(t.TempDir(), "locker.test")
 		output(t, filepath.Join("..", ".."), "go", "test", client.flags, "-c", "-o", tests, ".")
+
 		for _, s := range all {
 			for _, members := range []int{1, 3} {
-				t.Run(fmt.Sprintf("client %s, etcd %s, members: %d", client.release, s.version, members), func(t *testing.T) {
-					runTests(t, tests, s, startCluster(t, members, s), "-test.run=^(TestTour|Example)")
+				name := fmt.Sprintf("client %s, etcd %s, members: %d", client.release, s.version, members)
+				t.Run(name, func(t *testing.T) {
+					cluster := startCluster(t, members, s)
+					runTests(t, tests, s, cluster, "-test.run=^(TestTour|Example)")
 				})
 			}
 		}
@@ -125,9 +133,11 @@ func TestClients(t *testing.T) {
 func TestGuarantees(t *testing.T) {
 	tests := filepath.Join(t.TempDir(), "guarantees.test")
 	output(t, "..", "go", "test", "-c", "-o", tests, "./guarantees")
+
 	for _, s := range servers(t) {
 		t.Run("etcd "+s.version, func(t *testing.T) {
-			runTests(t, tests, s, startCluster(t, 3, s), "-test.skip="+skipPattern(s.version))
+			cluster := startCluster(t, 3, s)
+			runTests(t, tests, s, cluster, "-test.skip="+skipPattern(s.version))
 		})
 	}
 }
@@ -136,13 +146,17 @@ func TestGuarantees(t *testing.T) {
 func skipPattern(version string) string {
 	skip := []string{"^$"}
 	n := numbers(version)
+	minor, patch := n[1], n[2]
+
 	// These versions don't check permissions for nested transactions (CVE-2026-33343) or
 	// keepalives.
-	if n[2] < map[int]int{4: 42, 5: 28, 6: 9}[n[1]] {
+	firstFixedPatch := map[int]int{4: 42, 5: 28, 6: 9} // by minor version
+	if patch < firstFixedPatch[minor] {
 		skip = append(skip, "^TestSharedTransactions$")
 		skip = append(skip, "^TestPermissionRevoked$", "^TestPasswordChanged$")
 	}
-	if n[1] < 5 {
+
+	if minor < 5 {
 		// Without --pre-vote, a member that can't win an election can block the others for seconds.
 		skip = append(skip, "^TestOneMemberFails$")
 		// etcd 3.4 rejects the first login, so the frozen member can delay two requests.
@@ -160,6 +174,7 @@ func runTests(t *testing.T, tests string, s server, cluster *etcdtest.Cluster, f
 	cmd := exec.CommandContext(t.Context(), tests, append(flags, "-test.v", "-test.timeout=10m")...)
 	cmd.Dir = filepath.Join("..", "guarantees")
 	cmd.Env = slices.Concat(os.Environ(), etcdtest.Variables(cluster.Endpoints()), []string{"LOCKER_ETCD=" + s.path})
+
 	out, err := cmd.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	require.NotContains(t, string(out), "--- SKIP")
