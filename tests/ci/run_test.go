@@ -14,9 +14,20 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+var (
+	// stepLine matches a step in .ci/run: when it runs, its name, and its time limit in minutes.
+	stepLine = regexp.MustCompile(`(?m)^step (\w+) (\S+) (\d+)$`)
+
+	// jobMatrix matches a workflow's time limit in minutes, and its matrix of jobs.
+	jobMatrix = regexp.MustCompile(`(?s)timeout-minutes: (\d+)\n.*? matrix:\n(.*?)\n    steps:`)
+
+	// jobLine matches the steps of one job in that matrix.
+	jobLine = regexp.MustCompile(`(?m)^ +- (?:.* steps: )?([a-z -]+)`)
+)
+
 // Each step runs in exactly one job of the right workflow, and times out before the job does.
 func TestWorkflows(t *testing.T) {
-	steps := regexp.MustCompile(`(?m)^step (\w+) (\S+) (\d+)$`).FindAllStringSubmatch(read(t, "../../.ci/run"), -1)
+	steps := stepLine.FindAllStringSubmatch(read(t, "../../.ci/run"), -1)
 	for file, when := range map[string]string{"ci.yml": "always docker", "weekly.yml": "weekly"} {
 		var want, got []string
 		minutes := map[string]int{}
@@ -29,9 +40,10 @@ func TestWorkflows(t *testing.T) {
 		require.NotEmpty(t, want)
 
 		workflow := read(t, "../../.github/workflows/"+file)
-		matrix := regexp.MustCompile(`(?s)timeout-minutes: (\d+)\n.*? matrix:\n(.*?)\n    steps:`).FindStringSubmatch(workflow)
+		matrix := jobMatrix.FindStringSubmatch(workflow)
 		require.NotNil(t, matrix, file)
-		for _, job := range regexp.MustCompile(`(?m)^ +- (?:.* steps: )?([a-z -]+)`).FindAllStringSubmatch(matrix[2], -1) {
+
+		for _, job := range jobLine.FindAllStringSubmatch(matrix[2], -1) {
 			total := 0
 			for step := range strings.FieldsSeq(job[1]) {
 				got = append(got, step)
@@ -46,11 +58,13 @@ func TestWorkflows(t *testing.T) {
 // A step stops at its first failed command, even in a loop. The run continues, and then fails.
 func TestRun_Failure(t *testing.T) {
 	stubs := t.TempDir()
-	require.NoError(t, os.WriteFile(filepath.Join(stubs, "go"), []byte("#!/bin/sh\necho ran $*\n[ \"$3\" != tests ]\n"), 0o700))
+	failsInTests := "#!/bin/sh\necho ran $*\n[ \"$3\" != tests ]\n"
+	require.NoError(t, os.WriteFile(filepath.Join(stubs, "go"), []byte(failsInTests), 0o700))
 	t.Setenv("PATH", stubs+":"+os.Getenv("PATH"))
 
 	out, status := bash(t, "../../.ci/run", "vet", "test")
-	require.Equal(t, []string{"ran vet -C . ./...", "ran vet -C tests ./...", "ran test ./..."}, regexp.MustCompile(`(?m)^ran .*`).FindAllString(out, -1))
+	ran := regexp.MustCompile(`(?m)^ran .*`).FindAllString(out, -1)
+	require.Equal(t, []string{"ran vet -C . ./...", "ran vet -C tests ./...", "ran test ./..."}, ran)
 	require.Contains(t, out, "\nfailed: vet\n1 passed, 1 failed\n")
 	require.Equal(t, 1, status)
 

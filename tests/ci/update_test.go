@@ -8,6 +8,7 @@ import (
 	"path"
 	"path/filepath"
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -63,10 +64,12 @@ func TestUpdate_Failure(t *testing.T) {
 	r := newRepository(t)
 	write(t, r.dir, "tests/versions/etcd357/broken.go", `package p; import _ "example.com/missing"`)
 	r.run("git", "add", ".")
+
 	r.update(2, "expected MODULE@VERSION", dependency)
 	r.update(2, "no module file requires example.com/other", dependency+"@v1.1.0", "example.com/other@v1.0.0")
 	r.update(1, dependency+"@v1.9.9", dependency+"@v1.9.9")
 	r.update(1, "all module files were restored", dependency+"@v1.1.0")
+
 	r.run("git", "diff", "--exit-code")
 }
 
@@ -78,7 +81,9 @@ type repository struct {
 }
 
 func newRepository(t *testing.T) repository {
-	r, proxy := repository{t, t.TempDir()}, t.TempDir()
+	r := repository{t: t, dir: t.TempDir()}
+
+	proxy := t.TempDir()
 	publish(t, proxy, dependency, "v1.0.0", "v1.1.0-rc.1", "v1.1.0", "v1.2.0")
 	publish(t, proxy, server, "v3.5.7", "v3.5.8", "v3.6.0", "v3.6.1")
 	t.Setenv("GOPROXY", "file://"+proxy)
@@ -88,32 +93,48 @@ func newRepository(t *testing.T) repository {
 
 	write(t, r.dir, ".ci/update", read(t, "../../.ci/update"))
 	for file, required := range initial {
-		var first, second string
-		_, err := fmt.Sscan(required, &first, &second)
-		require.NoError(t, err)
-		name, rest := "example.com/root", ""
-		imports := fmt.Sprintf("package p; import (_ %q; _ %q)", dependency, server)
-		if path.Base(file) == "go.mod" {
-			name = path.Join(name, path.Dir(file))
-			write(t, r.dir, path.Dir(file)+"/p.go", imports)
-		}
-		if file == "extra/adapter/go.mod" {
-			rest = "require example.com/root v0.0.0\nreplace example.com/root => ../..\n"
-			write(t, r.dir, "extra/adapter/root.go", `package p; import _ "example.com/root"`)
-		}
-		write(t, r.dir, file, fmt.Sprintf("module %s\ngo 1.26.0\nrequire %s %s\nrequire %s %s\n%s", name, dependency, first, server, second, rest))
-		write(t, r.dir, file[:len(file)-len("mod")]+"sum", "")
+		r.writeModule(file, required)
 	}
+
 	r.run("git", "init", "--quiet")
 	r.run("git", "add", ".")
 	require.Equal(t, initial, r.versions())
 	return r
 }
 
+// writeModule creates a module file from an entry of [versions], along with an empty checksum file
+// and the source that imports what it requires.
+func (r repository) writeModule(file, required string) {
+	r.t.Helper()
+	var dependencyVersion, serverVersion string
+	_, err := fmt.Sscan(required, &dependencyVersion, &serverVersion)
+	require.NoError(r.t, err)
+
+	// A file that isn't named go.mod is an alternative for the root module, and has no source.
+	name := "example.com/root"
+	if path.Base(file) == "go.mod" {
+		name = path.Join(name, path.Dir(file))
+		imports := fmt.Sprintf("package p; import (_ %q; _ %q)", dependency, server)
+		write(r.t, r.dir, path.Dir(file)+"/p.go", imports)
+	}
+
+	text := fmt.Sprintf("module %s\ngo 1.26.0\n", name)
+	text += fmt.Sprintf("require %s %s\n", dependency, dependencyVersion)
+	text += fmt.Sprintf("require %s %s\n", server, serverVersion)
+	if file == "extra/adapter/go.mod" {
+		text += "require example.com/root v0.0.0\nreplace example.com/root => ../..\n"
+		write(r.t, r.dir, "extra/adapter/root.go", `package p; import _ "example.com/root"`)
+	}
+
+	write(r.t, r.dir, file, text)
+	write(r.t, r.dir, strings.TrimSuffix(file, "mod")+"sum", "")
+}
+
 // update runs .ci/update, and checks its exit status and that its output contains text.
 func (r repository) update(status int, text string, args ...string) {
 	r.t.Helper()
-	out, got := bash(r.t, append([]string{filepath.Join(r.dir, ".ci", "update")}, args...)...)
+	script := filepath.Join(r.dir, ".ci", "update")
+	out, got := bash(r.t, append([]string{script}, args...)...)
 	require.Equal(r.t, status, got, out)
 	require.Contains(r.t, out, text)
 }
@@ -127,11 +148,14 @@ func (r repository) run(name string, args ...string) {
 	require.NoError(r.t, err, "%s\n%s", cmd, out)
 }
 
+// versions returns what each module file currently requires.
 func (r repository) versions() versions {
 	found := versions{}
 	for file := range initial {
 		text := read(r.t, filepath.Join(r.dir, file))
-		version := func(module string) string { return regexp.MustCompile(module + ` (\S+)`).FindStringSubmatch(text)[1] }
+		version := func(module string) string {
+			return regexp.MustCompile(module + ` (\S+)`).FindStringSubmatch(text)[1]
+		}
 		found[file] = version(dependency) + " " + version(server)
 	}
 	return found
@@ -140,9 +164,11 @@ func (r repository) versions() versions {
 // publish adds versions of an empty module to the module proxy in the directory proxy.
 func publish(t *testing.T, proxy, name string, versions ...string) {
 	t.Helper()
-	source, list := t.TempDir(), ""
+	source := t.TempDir()
 	write(t, source, "go.mod", "module "+name)
 	write(t, source, "p.go", "package p")
+
+	list := ""
 	for _, version := range versions {
 		var archive bytes.Buffer
 		require.NoError(t, zip.CreateFromDir(&archive, module.Version{Path: name, Version: version}, source))

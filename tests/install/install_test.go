@@ -29,7 +29,9 @@ var folders = []string{".", "extra/gocron", "extra/prometheus"}
 func TestRelease(t *testing.T) {
 	// Start etcd first, so that it is built before useProxies changes the go command's settings.
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
-	clone, dir, proxy := newClone(t), t.TempDir(), t.TempDir()
+	clone := newClone(t)
+	dir := t.TempDir()
+	proxy := t.TempDir()
 	tags := release(t, clone, library, proxy)
 	useProxies(t, proxy)
 
@@ -40,11 +42,13 @@ func TestRelease(t *testing.T) {
 	}
 	require.NoError(t, os.CopyFS(dir, os.DirFS("testdata")))
 	run(t, dir, "go", "build", "-o", "service")
-	require.Equal(t, "success", run(t, dir, "./service", endpoints...))
+	printed := run(t, dir, "./service", endpoints...)
+	require.Equal(t, "success", printed)
 
 	t.Setenv("GOBIN", dir)
 	run(t, t.TempDir(), "go", "install", library+"/cmd/locker@"+path.Base(tags[0]))
-	require.Equal(t, "locked", run(t, dir, "./locker", "--endpoints="+strings.Join(endpoints, ","), "run", "orders/7", "--", "echo", "locked"))
+	printed = run(t, dir, "./locker", "--endpoints="+strings.Join(endpoints, ","), "run", "orders/7", "--", "echo", "locked")
+	require.Equal(t, "locked", printed)
 }
 
 // A release at another address keeps its module paths, and CONTRIBUTING.md has the commands that
@@ -54,7 +58,9 @@ func TestReleaseElsewhere(t *testing.T) {
 		t.Skip("unpacks all dependencies once more")
 	}
 	const address = "example.com/you/locker"
-	clone, dir, proxy := newClone(t), t.TempDir(), t.TempDir()
+	clone := newClone(t)
+	dir := t.TempDir()
+	proxy := t.TempDir()
 	tags := release(t, clone, address, proxy)
 	useProxies(t, proxy)
 
@@ -82,11 +88,13 @@ func TestReleaseElsewhere(t *testing.T) {
 func TestClone(t *testing.T) {
 	clone := newClone(t)
 	useProxies(t, t.TempDir())
+
 	for _, folder := range folders {
 		commands := commandsOf(t, clone, folder+"/README.md", "go (?:mod edit|get)")
 		if len(commands) == 1 {
 			continue
 		}
+
 		service, err := os.MkdirTemp(filepath.Dir(clone), "service")
 		require.NoError(t, err)
 		run(t, service, "go", "mod", "init", "example.com/service")
@@ -139,14 +147,20 @@ func publish(t *testing.T, clone, address, tag, proxy string) {
 	folder, version := path.Dir(tag), path.Base(tag)
 	mod, err := os.ReadFile(filepath.Join(clone, folder, "go.mod"))
 	require.NoError(t, err)
+
 	m := module.Version{Path: path.Join(address, folder), Version: version}
 	escaped, err := module.EscapePath(m.Path)
 	require.NoError(t, err)
 	dir := filepath.Join(proxy, escaped, "@v")
 	require.NoError(t, os.MkdirAll(dir, 0o700))
-	for name, content := range map[string]string{"list": version, version + ".info": `{"Version":"` + version + `"}`, version + ".mod": string(mod)} {
+	for name, content := range map[string]string{
+		"list":            version,
+		version + ".info": `{"Version":"` + version + `"}`,
+		version + ".mod":  string(mod),
+	} {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600))
 	}
+
 	archive, err := os.Create(filepath.Join(dir, version+".zip"))
 	require.NoError(t, err)
 	defer archive.Close()
@@ -159,11 +173,15 @@ func publish(t *testing.T, clone, address, tag, proxy string) {
 func useProxies(t *testing.T, proxy string) {
 	t.Helper()
 	env := strings.Split(run(t, ".", "go", "env", "GOPROXY", "GOMODCACHE", "GOFLAGS"), "\n")
-	t.Setenv("GOPROXY", "file://"+proxy+",file://"+env[1]+"/cache/download,"+env[0])
+	userProxy := env[0]
+	userCache := env[1]
+	userFlags := strings.Join(env[2:], "") // run trims the last line if it is empty
+
+	t.Setenv("GOPROXY", "file://"+proxy+",file://"+userCache+"/cache/download,"+userProxy)
 	t.Setenv("GOMODCACHE", t.TempDir())
 	// -trimpath lets the build cache be reused, and -modcacherw lets the test delete the module
 	// cache.
-	t.Setenv("GOFLAGS", strings.Join(env[2:], "")+" -trimpath -modcacherw")
+	t.Setenv("GOFLAGS", userFlags+" -trimpath -modcacherw")
 	t.Setenv("GOSUMDB", "off") // the checksum database doesn't know this release
 }
 
@@ -172,9 +190,10 @@ func run(t *testing.T, dir, name string, args ...string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), name, args...)
 	cmd.Dir = dir
-	var errors strings.Builder
-	cmd.Stderr = &errors
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+
 	out, err := cmd.Output()
-	require.NoError(t, err, "%s\n%s%s", cmd, out, &errors)
+	require.NoError(t, err, "%s\n%s%s", cmd, out, &stderr)
 	return strings.TrimSpace(string(out))
 }

@@ -18,6 +18,7 @@ func TestPlatforms(t *testing.T) {
 	if testing.Short() {
 		t.Skip("skipping a long test in short mode")
 	}
+
 	for _, platform := range []string{"darwin/amd64", "freebsd/amd64", "windows/amd64", "aix/ppc64"} {
 		t.Run(platform, func(t *testing.T) {
 			goos, goarch, _ := strings.Cut(platform, "/")
@@ -28,6 +29,7 @@ func TestPlatforms(t *testing.T) {
 			}, "./...")
 			require.NoError(t, err)
 			require.NotEmpty(t, found)
+
 			packages.Visit(found, nil, func(p *packages.Package) {
 				for _, fault := range p.Errors {
 					assert.Fail(t, fault.Error())

@@ -7,26 +7,31 @@ import (
 	"log"
 	"os"
 
-	"github.com/PumpkinSeed/locker"
-	lockergocron "github.com/PumpkinSeed/locker/extra/gocron"
-	lockerprometheus "github.com/PumpkinSeed/locker/extra/prometheus"
 	"github.com/go-co-op/gocron/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	lockergocron "github.com/PumpkinSeed/locker/extra/gocron"
+	lockerprometheus "github.com/PumpkinSeed/locker/extra/prometheus"
 )
 
 func main() {
 	metrics := lockerprometheus.New("service", func(string) string { return "orders" })
-	client, err := locker.NewFromConfig(context.Background(), clientv3.Config{Endpoints: os.Args[1:]}, 15, locker.WithObserver(metrics.Observe))
+	config := clientv3.Config{Endpoints: os.Args[1:]}
+	client, err := locker.NewFromConfig(context.Background(), config, 15, locker.WithObserver(metrics.Observe))
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer client.Close()
 	prometheus.MustRegister(metrics.Collector(client))
-	scheduler, err := gocron.NewScheduler(gocron.WithDistributedLocker(lockergocron.NewLeader(client, "scheduler", "replica 1")))
+
+	leader := lockergocron.NewLeader(client, "scheduler", "replica 1")
+	scheduler, err := gocron.NewScheduler(gocron.WithDistributedLocker(leader))
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer scheduler.Shutdown()
+
 	fmt.Println(client.Lock("orders/7", "worker 3", nil).Msg)
 }
