@@ -1,11 +1,8 @@
 package command
 
 import (
-	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
 	"time"
 
@@ -171,15 +168,6 @@ func TestDescendants_LeaveRunningWithAPausedGuard(t *testing.T) {
 	etcdtest.ReceiveWithin(t, l.over, soon)
 	require.NoError(t, p.Process.Signal(unix.SIGCONT))
 	require.Equal(t, 74, p.status(t))
-}
-
-// awaitState waits until a process is in the given state, as ps shows it.
-func awaitState(t *testing.T, pid int, state string) {
-	t.Helper()
-	etcdtest.EventuallyWithin(t, soon, "the process is in state "+state, func() bool {
-		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-		return strings.Contains(string(status), "State:\t"+state)
-	})
 }
 
 // The message about terminated processes doesn't recommend -leave-running to someone who passed it.

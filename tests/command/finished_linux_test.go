@@ -1,7 +1,6 @@
 package command
 
 import (
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -204,22 +203,6 @@ func TestKilled_ByName(t *testing.T) {
 		}
 	}
 	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
-}
-
-// withArgument returns the PIDs of the processes whose command line contains text.
-func withArgument(t *testing.T, text string) (pids []int) {
-	files, err := filepath.Glob("/proc/[0-9]*/cmdline")
-	require.NoError(t, err)
-
-	for _, file := range files {
-		if line, _ := os.ReadFile(file); strings.Contains(string(line), text) {
-			var pid int
-			_, err := fmt.Sscanf(file, "/proc/%d/", &pid)
-			require.NoError(t, err)
-			pids = append(pids, pid)
-		}
-	}
-	return pids
 }
 
 // `locker run` keeps trying to record the tick for as long as it holds the lock, because a finished

@@ -4,31 +4,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
-
-// guardOf waits for a `locker run` process to start its guard, and returns the guard's PID.
-func guardOf(t *testing.T, p *process) (pid int) {
-	t.Helper()
-	etcdtest.EventuallyWithin(t, soon, "the guard has started", func() bool {
-		for _, child := range childrenOf(p) {
-			cmdline, _ := os.ReadFile("/proc/" + child + "/cmdline")
-			if strings.Contains(string(cmdline), "guard-of-run") {
-				pid, _ = strconv.Atoi(child)
-			}
-		}
-		return pid != 0
-	})
-	return pid
-}
 
 // Whatever happens to `locker run`, none of its command's processes is still running when another
 // client acquires the lock.
@@ -135,29 +118,6 @@ func TestKilled_Hangs(t *testing.T) {
 	require.NoError(t, setState("THAWED")) // the frozen processes keep the output open
 	gaveUp := `gave up on processes that are stuck in the kernel and may still complete a write: \d+ \(sh\)`
 	require.Regexp(t, gaveUp, p.all(t))
-}
-
-// childrenOf returns the PIDs of p's children.
-func childrenOf(p *process) (pids []string) {
-	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", p.Process.Pid))
-	for _, file := range tasks {
-		children, _ := os.ReadFile(file)
-		pids = append(pids, strings.Fields(string(children))...)
-	}
-	return pids
-}
-
-// awaitChildren blocks until p has n children. It polls rapidly, because its callers need to hit a
-// window of about a millisecond.
-func awaitChildren(t *testing.T, p *process, n int) {
-	t.Helper()
-	for len(childrenOf(p)) < n {
-		select {
-		case <-p.ended:
-			require.FailNow(t, "the process exited before starting its children")
-		case <-time.After(100 * time.Microsecond):
-		}
-	}
 }
 
 // `locker run` is stopped just as its command is about to start, possibly before the guard has been

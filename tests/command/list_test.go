@@ -1,9 +1,13 @@
 package command
 
 import (
+	"bytes"
+	"context"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -11,17 +15,9 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
-
-// onScreen runs `locker` on a terminal, and returns its output.
-func onScreen(t *testing.T, args ...string) string {
-	t.Helper()
-	master, slave := newTerminal(t)
-	p := launchOn(t, master, slave, append([]string{program}, args...)...)
-	p.status(t)
-	return strings.ReplaceAll(p.all(t), "\r", "")
-}
 
 // Under watch(1), `locker list` uses its terminal format. If watch(1) runs a script that pipes the
 // output, the script still gets the table.
@@ -127,4 +123,93 @@ func TestList_Unresponsive(t *testing.T) {
 	etcdtest.EventuallyWithin(t, soon, "the holder is marked unresponsive", func() bool {
 		return strings.HasPrefix(onScreen(t, "list", name), name+"  held by dead, unresponsive 1")
 	})
+}
+
+// On a terminal, `locker list` prints one line per client, and fits in 80 columns.
+func TestList_Terminal(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	list := func() string {
+		master, slave := newTerminal(t)
+		p := launchOn(t, master, slave, program, "list", name)
+		require.Zero(t, p.status(t))
+		return strings.ReplaceAll(p.all(t), "\r", "")
+	}
+	words := func(list string) string {
+		list = strings.ReplaceAll(list, name, "NAME")
+		return regexp.MustCompile(` +`).ReplaceAllString(list, " ")
+	}
+
+	c, err := locker.New(machines, 5, 60, t.Context())
+	require.NoError(t, err)
+	defer c.Close()
+	require.NoError(t, c.Lock(name+"/a", "web-1.eu-west-1.example.com:47110", nil).Err)
+	waiting := "NAME/a held by web-1.eu-west-1.example.com:47110\n"
+	for i := range 12 {
+		value := fmt.Sprint("web\x1b", i)
+		start(t, machines, "run", "-value", value, name+"/a", "--", "true")
+		awaitList(t, name, fmt.Sprintf(`"value":"web\u001b%d"`, i))
+		if i < 10 {
+			waiting += fmt.Sprintf("NAME/a waiting: \"web\\x1b%d\"\n", i)
+		}
+	}
+
+	printed := list()
+	require.Equal(t, waiting+"NAME/a 2 more waiting\n", words(printed))
+	for line := range strings.Lines(printed) {
+		require.LessOrEqual(t, len(line), 80+len("\n"))
+	}
+
+	// Every other kind of holder and waiter gets a line too.
+	name = etcdtest.NewName()
+	_, err = etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
+	require.NoError(t, err)
+
+	hold(t, "-s", "-value", "r", name+"/b")
+	start(t, machines, "run", "-x", "-value", "w", name+"/b", "--", "true")
+	awaitList(t, name, `"waiters":[{"value":"w"`)
+
+	hold(t, "-n", "1", "-value", "s", name+"/c")
+	start(t, machines, "run", "-n", "1", "-value", "t", name+"/c", "--", "true")
+	awaitList(t, name, `"waiters":[{"value":"t"`)
+
+	sharing, stop := context.WithCancel(t.Context())
+	defer stop()
+	began := make(chan bool)
+	go c.Share(sharing, name+"/d", "web-3", 1, func(ctx context.Context, _ int, _ int64) error {
+		close(began)
+		<-ctx.Done()
+		return ctx.Err()
+	})
+	etcdtest.ReceiveWithin(t, began, soon)
+
+	require.Regexp(t, `^NAME blocked by a key without a lease: by hand
+NAME/b held by reader r
+NAME/b waiting: writer w
+NAME/c/.slots/#0 held by s
+NAME/c/.slots waiting: t
+NAME/d/.slots/#0 held by web-3
+NAME/d/.slots/replicas/.slots/#\d+ held by web-3
+$`, words(list()))
+}
+
+// `locker list` quotes a name that contains spaces.
+func TestList_Spaces(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName() + " of two words"
+	p := start(t, machines, "run", name, "--", program, "list", name)
+	require.Zero(t, p.status(t))
+	require.Contains(t, p.all(t), "\n\""+name+"\"  ")
+}
+
+// The logs that LOCKER_DEBUG=1 enables don't go to standard output.
+func TestList_Debug(t *testing.T) {
+	t.Parallel()
+	var out bytes.Buffer
+	cmd := exec.Command(program, "list", "-json", etcdtest.NewName())
+	cmd.Env = []string{"LOCKER_DEBUG=1"}
+	cmd.Stdout = &out
+	p := launch(t, cmd, machines)
+	require.Zero(t, p.status(t))
+	require.Empty(t, out.String())
 }

@@ -17,9 +17,6 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// stubborn returns a script that ignores SIGTERM and has a background child.
-func stubborn(l *life) string { return l.script() + "trap '' TERM; sleep 300 & sleep 300" }
-
 // In every trial, a partitioned `locker run` kills its command before another client can acquire
 // the lock. As a control, `etcdctl lock` gets the same faults at the same moments, and must fail to
 // do so at least once.

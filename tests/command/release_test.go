@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
 
@@ -179,4 +180,83 @@ func TestRelease_Stuck(t *testing.T) {
 	p := start(t, machines, "release", "-force", name)
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "processes may have survived SIGKILL")
+}
+
+// A key without a lease blocks the lock until it is deleted.
+func TestRelease_WithoutLease(t *testing.T) {
+	t.Parallel()
+	name := etcdtest.NewName()
+	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
+	require.NoError(t, err)
+
+	require.Equal(t, 75, start(t, machines, "run", "-try", name, "--", "true").status(t))
+	list := start(t, machines, "list", name)
+	require.Zero(t, list.status(t))
+	require.Regexp(t, `(?m) LEASE  WAITING\n\S+ +by hand +\d+ +0 +0$`, list.all(t))
+
+	waiter := start(t, machines, "run", "-value", "waiter", name, "--", "true")
+	awaitList(t, name, `"value":"by hand"`)
+	awaitList(t, name, `"waiters":[{"value":"waiter"`)
+	awaitList(t, name[:len(name)-1], `"plain":true`)
+
+	forced := start(t, machines, "release", "-force", name)
+	require.Zero(t, forced.status(t))
+	require.Contains(t, forced.all(t), "a key without a lease, with the value by hand; it was deleted")
+	require.Zero(t, waiter.status(t))
+	require.Zero(t, start(t, machines, "run", "-try", name, "--", "true").status(t))
+}
+
+// After a forced release, the previous holder's command is dead before another client acquires the
+// lock.
+func TestRelease_NoOverlap(t *testing.T) {
+	t.Parallel()
+	for what, fault := range map[string]func(etcdtest.Network){
+		"connected":   func(etcdtest.Network) {},
+		"partitioned": func(n etcdtest.Network) { n.Swallow() },
+	} {
+		t.Run(what, func(t *testing.T) {
+			t.Parallel()
+			n := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			name := etcdtest.NewName()
+			p := start(t, n.Endpoints(), "run", "-ttl", "6s", name, "--", "sh", "-c", stubborn(l))
+			etcdtest.ReceiveWithin(t, l.began, soon)
+			overlap := rival(t, name, l)
+			awaitList(t, name, `"waiters":[{"value":"rival"`)
+
+			fault(n)
+			require.Zero(t, start(t, machines, "release", "-force", name).status(t))
+
+			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			require.Equal(t, 74, p.status(t))
+		})
+	}
+}
+
+// An operator can force-release a lock even while etcd is out of space, when etcdctl del also
+// works.
+func TestRelease_NoSpace(t *testing.T) {
+	t.Parallel()
+	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
+	l := newLife(t)
+	p := start(t, endpoints, "run", "-ttl", "3", "job", "--", "sh", "-c", stubborn(l))
+	etcdtest.ReceiveWithin(t, l.began, soon)
+
+	maintenance := pb.NewMaintenanceClient(etcdtest.Connect(t, endpoints).ActiveConnection())
+	members, err := etcdtest.Connect(t, endpoints).MemberList(t.Context())
+	require.NoError(t, err)
+	_, err = maintenance.Alarm(t.Context(), &pb.AlarmRequest{
+		Action:   pb.AlarmRequest_ACTIVATE,
+		Alarm:    pb.AlarmType_NOSPACE,
+		MemberID: members.Members[0].ID,
+	})
+	require.NoError(t, err)
+
+	forced := start(t, endpoints, "release", "-force", "job")
+	require.Zero(t, forced.status(t))
+	require.Contains(t, forced.all(t), "it was taken away")
+	require.False(t, l.executes(), "release returns after the holder has noticed the loss")
+	require.Equal(t, 74, p.status(t))
+	get := start(t, endpoints, "get", "job")
+	require.Equal(t, 1, get.status(t))
 }

@@ -3,6 +3,7 @@ package command
 import (
 	"os"
 	"os/exec"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -33,4 +34,13 @@ func launchOn(t *testing.T, master, slave *os.File, argv ...string) *process {
 	p.output.read(master)
 	slave.Close()
 	return p
+}
+
+// onScreen runs `locker` on a terminal, and returns its output.
+func onScreen(t *testing.T, args ...string) string {
+	t.Helper()
+	master, slave := newTerminal(t)
+	p := launchOn(t, master, slave, append([]string{program}, args...)...)
+	p.status(t)
+	return strings.ReplaceAll(p.all(t), "\r", "")
 }

@@ -1,0 +1,78 @@
+package command
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
+)
+
+// guardOf waits for a `locker run` process to start its guard, and returns the guard's PID.
+func guardOf(t *testing.T, p *process) (pid int) {
+	t.Helper()
+	etcdtest.EventuallyWithin(t, soon, "the guard has started", func() bool {
+		for _, child := range childrenOf(p) {
+			cmdline, _ := os.ReadFile("/proc/" + child + "/cmdline")
+			if strings.Contains(string(cmdline), "guard-of-run") {
+				pid, _ = strconv.Atoi(child)
+			}
+		}
+		return pid != 0
+	})
+	return pid
+}
+
+// childrenOf returns the PIDs of p's children.
+func childrenOf(p *process) (pids []string) {
+	tasks, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", p.Process.Pid))
+	for _, file := range tasks {
+		children, _ := os.ReadFile(file)
+		pids = append(pids, strings.Fields(string(children))...)
+	}
+	return pids
+}
+
+// awaitChildren blocks until p has n children. It polls rapidly, because its callers need to hit a
+// window of about a millisecond.
+func awaitChildren(t *testing.T, p *process, n int) {
+	t.Helper()
+	for len(childrenOf(p)) < n {
+		select {
+		case <-p.ended:
+			require.FailNow(t, "the process exited before starting its children")
+		case <-time.After(100 * time.Microsecond):
+		}
+	}
+}
+
+// awaitState waits until a process is in the given state, as ps shows it.
+func awaitState(t *testing.T, pid int, state string) {
+	t.Helper()
+	etcdtest.EventuallyWithin(t, soon, "the process is in state "+state, func() bool {
+		status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+		return strings.Contains(string(status), "State:\t"+state)
+	})
+}
+
+// withArgument returns the PIDs of the processes whose command line contains text.
+func withArgument(t *testing.T, text string) (pids []int) {
+	files, err := filepath.Glob("/proc/[0-9]*/cmdline")
+	require.NoError(t, err)
+
+	for _, file := range files {
+		if line, _ := os.ReadFile(file); strings.Contains(string(line), text) {
+			var pid int
+			_, err := fmt.Sscanf(file, "/proc/%d/", &pid)
+			require.NoError(t, err)
+			pids = append(pids, pid)
+		}
+	}
+	return pids
+}
