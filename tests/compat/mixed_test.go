@@ -4,14 +4,11 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"slices"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
@@ -335,71 +332,4 @@ func (d deploy) requireSame(t *testing.T, args string) string {
 	now := outcome(t, d.current.cli, args)
 	require.Equal(t, old, sameFields(t, old, now), args)
 	return old
-}
-
-// run starts `program run` as a worker, and returns its number. The command holds the lock until
-// its standard input is closed, and logs its start, its token and its end in the lock's store.
-func (l *lock) run(t *testing.T, program string, flags ...string) int {
-	t.Helper()
-	const script = `echo "+$0 $LOCKER_TOKEN" >>"$1"; echo $0; read line; echo "-$0" >>"$1"`
-	number := strconv.Itoa(len(l.workers))
-	args := append([]string{"run", "-value=" + number}, flags...)
-
-	cmd := exec.Command(program, append(args, l.name, "--", "sh", "-c", script, number, l.store)...)
-	cmd.Env = append(os.Environ(), "ETCDCTL_ENDPOINTS="+strings.Join(machines, ","))
-	return l.launch(t, cmd)
-}
-
-// acquire is like run, but waits until the worker holds the lock.
-func (l *lock) acquire(t *testing.T, program string, flags ...string) {
-	t.Helper()
-	number := l.run(t, program, flags...)
-	require.Equal(t, number, l.holder(t))
-}
-
-// enqueue is like run, but waits until the worker has a queue entry or the door. A reader key
-// doesn't count, because a reader puts one briefly before it finds that it must wait.
-func (l *lock) enqueue(t *testing.T, program string, flags ...string) {
-	t.Helper()
-	number := l.run(t, program, flags...)
-	showsWaiting := func(kv *mvccpb.KeyValue) bool { return !strings.Contains(string(kv.Key), "/.rw/reader/") }
-	etcdtest.EventuallyWithin(t, soon, "the worker has entered the queue", func() bool {
-		return slices.ContainsFunc(l.keysOf(t, number), showsWaiting)
-	})
-}
-
-// try returns the outcome of `program run -try`.
-func (l *lock) try(t *testing.T, program, flags string) string {
-	t.Helper()
-	return outcome(t, program, "run -try "+flags+" "+l.name+" -- echo ran")
-}
-
-// finish ends a worker's last turn, and requires that the worker succeeds.
-func (l *lock) finish(t *testing.T, number int) {
-	t.Helper()
-	require.NoError(t, l.workers[number].input.Close())
-	require.NoError(t, l.workers[number].Wait())
-}
-
-// requireHistory requires that the workers' commands started (+) and ended (-) in the given order,
-// and that no key is left. It returns their fencing tokens.
-func (l *lock) requireHistory(t *testing.T, want string) (tokens []int64) {
-	t.Helper()
-	text, err := os.ReadFile(l.store)
-	require.NoError(t, err)
-
-	var events []string
-	for line := range strings.Lines(string(text)) {
-		var event string
-		var token int64
-		fields, _ := fmt.Sscan(line, &event, &token)
-		if fields == 2 { // only a start has a token
-			tokens = append(tokens, token)
-		}
-		events = append(events, event)
-	}
-
-	require.Equal(t, want, strings.Join(events, " "))
-	require.Empty(t, l.keys(t))
-	return tokens
 }
