@@ -107,7 +107,7 @@ func TestAcquire_Interrupted(t *testing.T) {
 	require.NoError(t, err)
 	require.EqualValues(t, 15, lease.GrantedTTL)
 
-	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	p.signal(t, unix.SIGTERM)
 	require.Equal(t, 128+15, p.status(t))
 	require.Regexp(t, "^(locker: waiting for .*\n)*$", p.all(t))
 	expect(t, 0, `"waiters":\[\]`, "list", "-json", name)

@@ -23,26 +23,26 @@ func TestDescendants(t *testing.T) {
 		"a daemon that ignores SIGTERM": "(setsid sh -c 'trap \"\" TERM; while :; do sleep 0.05; done' &); sleep 300",
 	} {
 		for what, fault := range map[string]func(*testing.T, *process){
-			"terminated":      func(t *testing.T, p *process) { require.NoError(t, p.Process.Signal(unix.SIGTERM)) },
+			"terminated":      func(t *testing.T, p *process) { p.signal(t, unix.SIGTERM) },
 			"killed":          func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) },
-			"stopped":         func(t *testing.T, p *process) { require.NoError(t, p.Process.Signal(unix.SIGSTOP)) },
+			"stopped":         func(t *testing.T, p *process) { p.signal(t, unix.SIGSTOP) },
 			"without a guard": func(t *testing.T, p *process) { require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL)) },
 			"partitioned":     func(t *testing.T, p *process) { p.network.Swallow() },
 		} {
 			t.Run(how+", "+what, func(t *testing.T) {
 				t.Parallel()
-				n := etcdtest.NewNetwork(t, machines)
+				network := etcdtest.NewNetwork(t, machines)
 				l := newLife(t)
 				name := etcdtest.NewName()
 
-				p := start(t, n.Endpoints(), "run", "-ttl", "5s", name, "--", "bash", "-c", l.script()+script)
-				p.network = n
-				etcdtest.ReceiveWithin(t, l.began, soon)
+				p := start(t, network.Endpoints(), "run", "-ttl", "5s", name, "--", "bash", "-c", l.script()+script)
+				p.network = network
+				l.awaitStart(t)
 				etcdtest.EventuallyWithin(t, soon, "a process has left the group", l.hasLeft)
 				overlap := rival(t, name, l)
 
 				fault(t, p)
-				require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+				requireNoOverlap(t, overlap)
 			})
 		}
 	}
@@ -75,7 +75,7 @@ func TestDescendants_NobodyReads(t *testing.T) {
 	cmd.Stdout, cmd.Stderr = w, w
 
 	p := launch(t, cmd, machines)
-	etcdtest.ReceiveWithin(t, l.over, soon)
+	l.awaitExit(t)
 	require.Equal(t, 3, p.status(t))
 }
 
@@ -113,7 +113,7 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 
 			require.Equal(t, c.status, p.status(t))
 			require.NotContains(t, p.all(t), "left running")
-			require.Zero(t, start(t, machines, "run", "-wait", "20", name, "--", "true").status(t))
+			expectStatus(t, 0, "run", "-wait", "20", name, "--", "true")
 			require.Equal(t, c.lives, l.executes())
 
 			for _, pid := range l.processes() {
@@ -134,9 +134,9 @@ func TestDescendants_LeaveRunningAfterAPause(t *testing.T) {
 	p := start(t, machines, "run", "-ttl", "5s", "-leave-running", name, "--", "bash", "-c", script)
 	p.awaitOutput(t, "ready")
 
-	require.NoError(t, p.Process.Signal(unix.SIGSTOP))
+	p.signal(t, unix.SIGSTOP)
 	p.awaitOutput(t, "did not confirm in time")
-	require.NoError(t, p.Process.Signal(unix.SIGCONT))
+	p.signal(t, unix.SIGCONT)
 
 	require.Equal(t, 74, p.status(t))
 	require.NotContains(t, p.all(t), "OOM")
@@ -150,23 +150,23 @@ func TestDescendants_LeaveRunningWithAPausedGuard(t *testing.T) {
 	name := etcdtest.NewName()
 	script := l.script() + "sleep 300 >/dev/null 2>&1 & echo ready; wait"
 	p := start(t, machines, "run", "-ttl", "5s", "-leave-running", name, "--", "bash", "-c", script)
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 	p.awaitOutput(t, "ready")
 
 	// `locker run` would resume its guard, so it has to stop first.
 	guard := guardOf(t, p)
-	require.NoError(t, p.Process.Signal(unix.SIGSTOP))
+	p.signal(t, unix.SIGSTOP)
 	awaitState(t, p.Process.Pid, "T")
 	require.NoError(t, unix.Kill(guard, unix.SIGSTOP))
 	defer unix.Kill(guard, unix.SIGCONT)
-	require.Zero(t, start(t, machines, "run", "-wait", "20", name, "--", "true").status(t))
+	expectStatus(t, 0, "run", "-wait", "20", name, "--", "true")
 
 	require.NoError(t, unix.Kill(l.shell, unix.SIGKILL))
 	awaitState(t, l.shell, "Z")
 	require.NoError(t, unix.Kill(guard, unix.SIGCONT))
 
-	etcdtest.ReceiveWithin(t, l.over, soon)
-	require.NoError(t, p.Process.Signal(unix.SIGCONT))
+	l.awaitExit(t)
+	p.signal(t, unix.SIGCONT)
 	require.Equal(t, 74, p.status(t))
 }
 

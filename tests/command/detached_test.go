@@ -31,7 +31,7 @@ func TestDetached(t *testing.T) {
 	expect(t, 0, `WAITING\n\S+ +alice +\d+ +[0-9a-f]{16} +0\n$`, "list", name)
 
 	waiter := start(t, machines, "run", "-value", "bob", name, "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"bob"`)
+	awaitFirstWaiter(t, name, "bob")
 	suggestion := fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token)
 	expect(t, 64, suggestion, "release", name)
 	expect(t, 75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)

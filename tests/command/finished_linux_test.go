@@ -33,10 +33,10 @@ func TestFinished(t *testing.T) {
 			name := etcdtest.NewName()
 			file := filepath.Join(t.TempDir(), "file")
 			p := start(t, machines, "run", name, "--", "bash", "-c", l.script()+script, file)
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			l.awaitStart(t)
 
 			overlap := rival(t, name, l)
-			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			requireNoOverlap(t, overlap)
 			text, err := os.ReadFile(file)
 			require.NoError(t, err)
 			require.Equal(t, "whole\n", string(text))
@@ -114,13 +114,12 @@ func TestFinished_Endless(t *testing.T) {
 // it merely leaves a daemon behind, as gpg and ssh do.
 func TestFinished_Tick(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	script := `trap 'exit 0' TERM; (trap '' TERM; echo ready; exec sleep 300) & wait`
 	p := start(t, machines, "run", "-once", "2024-05-01", name, "--", "sh", "-c", script)
 	p.awaitOutput(t, "ready")
 
-	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	p.signal(t, unix.SIGTERM)
 	require.Equal(t, 70, p.status(t))
 	require.Contains(t, p.all(t), "its background jobs had to be terminated")
 	expect(t, 2, "has never succeeded, failing since", "check", name)
@@ -147,25 +146,24 @@ func TestFinished_Guarded(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n := etcdtest.NewNetwork(t, machines)
+			network := etcdtest.NewNetwork(t, machines)
 			l := newLife(t)
-			name := etcdtest.NewName()
-			t.Cleanup(func() { forget(t, name) })
+			name := newJob(t)
 
 			script := l.script() + "sleep 300 & exit 0"
-			p := start(t, n.Endpoints(), "run", "-ttl", "5s", "-every", "24h", name, "--", "sh", "-c", script)
-			p.network = n
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			p := start(t, network.Endpoints(), "run", "-ttl", "5s", "-every", "24h", name, "--", "sh", "-c", script)
+			p.network = network
+			l.awaitStart(t)
 			etcdtest.EventuallyWithin(t, soon, "the command has exited", func() bool {
 				return unix.Kill(l.shell, 0) == unix.ESRCH
 			})
 			overlap := rival(t, name, l)
 
 			require.NoError(t, c.fault(p))
-			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			requireNoOverlap(t, overlap)
 
 			if what == "stopped" {
-				require.NoError(t, p.Process.Signal(unix.SIGCONT))
+				p.signal(t, unix.SIGCONT)
 			}
 			require.Equal(t, c.status, p.status(t))
 
@@ -183,7 +181,7 @@ func TestKilled_ByName(t *testing.T) {
 	name := etcdtest.NewName()
 	script := executable(t, "#!/bin/bash\n"+l.script()+"sleep 300; true\n")
 	start(t, machines, "run", name, "--", script)
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
 	var named []int
 	what := "the script has started a child, and only the script and `locker run` match its name"
@@ -202,7 +200,7 @@ func TestKilled_ByName(t *testing.T) {
 			require.NoError(t, err)
 		}
 	}
-	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+	requireNoOverlap(t, overlap)
 }
 
 // `locker run` keeps trying to record the tick for as long as it holds the lock, because a finished
@@ -226,21 +224,21 @@ func TestOnce_Outage(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n := etcdtest.NewNetwork(t, machines)
+			network := etcdtest.NewNetwork(t, machines)
 			name := etcdtest.NewName()
 			end := filepath.Join(t.TempDir(), "end")
 			t.Cleanup(func() { forget(t, name) })
 
 			script := `echo ready; until [ -e "$0" ]; do sleep 0.05; done`
-			p := start(t, n.Endpoints(), "--command-timeout", "1s",
+			p := start(t, network.Endpoints(), "--command-timeout", "1s",
 				"run", "-ttl", c.ttl, "-once", "2024-05-01", name, "--", "sh", "-c", script, end)
 			p.awaitOutput(t, "ready")
 
-			n.Swallow()
+			network.Swallow()
 			require.NoError(t, os.WriteFile(end, nil, 0o600))
 			if c.heals {
 				time.Sleep(3 * time.Second) // the length of the outage
-				n.Heal()
+				network.Heal()
 			}
 
 			require.Equal(t, c.status, p.status(t))
@@ -271,7 +269,7 @@ func TestSignals_Background(t *testing.T) {
 			p.awaitOutput(t, "ready")
 
 			for _, s := range sent {
-				require.NoError(t, p.Process.Signal(s))
+				p.signal(t, s)
 			}
 			require.NoError(t, os.WriteFile(end, nil, 0o600))
 

@@ -41,17 +41,17 @@ func TestGrace_NobodyReads(t *testing.T) {
 				r.Close()
 			}
 
-			n := etcdtest.NewNetwork(t, machines)
+			network := etcdtest.NewNetwork(t, machines)
 			l := newLife(t)
 			told := filepath.Join(t.TempDir(), "told")
 			cmd := exec.Command(program, "run", "-ttl", "5s", etcdtest.NewName(), "--", "sh", "-c",
 				l.script()+"exec 2>/dev/null; trap '>"+told+"; exit' TERM; while :; do sleep 0.05; done")
 			cmd.Stdout, cmd.Stderr = w, w
-			p := launch(t, cmd, n.Endpoints())
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			p := launch(t, cmd, network.Endpoints())
+			l.awaitStart(t)
 
-			n.Swallow()
-			etcdtest.ReceiveWithin(t, l.over, soon)
+			network.Swallow()
+			l.awaitExit(t)
 			require.FileExists(t, told)
 
 			w.Close()
@@ -65,17 +65,17 @@ func TestGrace_NobodyReads(t *testing.T) {
 // responding again.
 func TestGrace_NoReprieve(t *testing.T) {
 	t.Parallel()
-	n := etcdtest.NewNetwork(t, machines)
+	network := etcdtest.NewNetwork(t, machines)
 	l := newLife(t)
-	p := start(t, n.Endpoints(), "run", "-ttl", "5s", "-grace", "2s", etcdtest.NewName(), "--", "sh", "-c",
+	p := start(t, network.Endpoints(), "run", "-ttl", "5s", "-grace", "2s", etcdtest.NewName(), "--", "sh", "-c",
 		l.script()+"trap 'echo told' TERM; while :; do sleep 0.05; done")
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
-	n.Swallow()
+	network.Swallow()
 	p.awaitOutput(t, "told")
-	n.Heal()
+	network.Heal()
 
-	etcdtest.ReceiveWithin(t, l.over, soon)
+	l.awaitExit(t)
 	require.Equal(t, 74, p.status(t))
 	require.Contains(t, p.all(t), "not renewed in time")
 }

@@ -24,12 +24,12 @@ func TestGuard_Killed(t *testing.T) {
 			l := newLife(t)
 			name := etcdtest.NewName()
 			p := start(t, machines, "run", name, "--", "sh", "-c", l.script()+"setsid sleep 300")
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			l.awaitStart(t)
 			overlap := rival(t, name, l)
 
 			require.NoError(t, unix.Kill(guardOf(t, p), s))
 
-			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			requireNoOverlap(t, overlap)
 			require.Equal(t, 70, p.status(t))
 			require.Contains(t, p.all(t), "its guard process died")
 		})
@@ -44,7 +44,7 @@ func TestGuard_Stopped(t *testing.T) {
 	p.awaitOutput(t, "ready")
 
 	require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGSTOP))
-	require.NoError(t, p.Process.Signal(unix.SIGUSR1))
+	p.signal(t, unix.SIGUSR1)
 	require.Equal(t, 5, p.status(t))
 }
 
@@ -54,7 +54,7 @@ func TestGuard_SparesOthers(t *testing.T) {
 	l := newLife(t)
 	script := l.script() + `sleep 300 & exec 3>&-; exec "$0" run "$1" -- sleep 300`
 	p := launch(t, shell(script, program, etcdtest.NewName()), machines)
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
 	require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
 	require.Equal(t, 70, p.status(t))

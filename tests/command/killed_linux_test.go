@@ -23,7 +23,7 @@ func TestKilled(t *testing.T) {
 	}{
 		"killed": {stubborn, func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) }},
 		"stopped": {stubborn, func(t *testing.T, p *process) {
-			require.NoError(t, p.Process.Signal(unix.SIGSTOP))
+			p.signal(t, unix.SIGSTOP)
 		}},
 		// Only the kernel is left to kill the command.
 		"killed, with a hung guard": {
@@ -43,17 +43,17 @@ func TestKilled(t *testing.T) {
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n := etcdtest.NewNetwork(t, machines)
+			network := etcdtest.NewNetwork(t, machines)
 			l := newLife(t)
 			name := etcdtest.NewName()
 
-			p := start(t, n.Endpoints(), "run", "-ttl", "5s", name, "--", "sh", "-c", c.command(l))
-			p.network = n
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			p := start(t, network.Endpoints(), "run", "-ttl", "5s", name, "--", "sh", "-c", c.command(l))
+			p.network = network
+			l.awaitStart(t)
 			overlap := rival(t, name, l)
 
 			c.fault(t, p)
-			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			requireNoOverlap(t, overlap)
 		})
 	}
 }
@@ -79,7 +79,7 @@ func TestKilled_Message(t *testing.T) {
 	}
 
 	p := hold(t, etcdtest.NewName())
-	require.NoError(t, p.Process.Signal(unix.SIGQUIT))
+	p.signal(t, unix.SIGQUIT)
 	require.Equal(t, 128+3, p.status(t))
 	require.Equal(t, "ready\n", p.all(t), "a forwarded signal must not be reported")
 
@@ -133,11 +133,11 @@ func TestStopped_AtTheStart(t *testing.T) {
 			p := start(t, machines, "run", "-ttl", "5s", name, "--", "sh", "-c", stubborn(l))
 
 			awaitChildren(t, p, 1) // the guard
-			require.NoError(t, p.Process.Signal(unix.SIGSTOP))
+			p.signal(t, unix.SIGSTOP)
 			overlap := rival(t, name, l)
-			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			requireNoOverlap(t, overlap)
 
-			require.NoError(t, p.Process.Signal(unix.SIGCONT))
+			p.signal(t, unix.SIGCONT)
 			require.Equal(t, 74, p.status(t))
 		})
 	}

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/etcdtest"
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
@@ -71,6 +72,18 @@ func (l *life) track() {
 	fmt.Fscan(pipe, &l.shell)
 	close(l.began)
 	io.Copy(io.Discard, pipe)
+}
+
+// awaitStart blocks until the shell has started.
+func (l *life) awaitStart(t *testing.T) {
+	t.Helper()
+	etcdtest.ReceiveWithin(t, l.began, soon)
+}
+
+// awaitExit blocks until every tracked process has exited.
+func (l *life) awaitExit(t *testing.T) {
+	t.Helper()
+	etcdtest.ReceiveWithin(t, l.over, soon)
 }
 
 // executes reports whether any tracked process can still execute an instruction. A killed process
@@ -166,6 +179,14 @@ func rivalFor(t *testing.T, l *life, acquire func(locker.Client) locker.Report) 
 		<-waiting
 	})
 	return got
+}
+
+// requireNoOverlap waits for a [rival] to acquire the lock, and requires that no tracked process
+// was still executing at that moment.
+func requireNoOverlap(t *testing.T, overlap <-chan bool) {
+	t.Helper()
+	executing := etcdtest.ReceiveWithin(t, overlap, soon)
+	require.False(t, executing, "the command was still running when another client acquired the lock")
 }
 
 // stubborn returns a script that ignores SIGTERM and has a background child.

@@ -55,7 +55,7 @@ func TestList_Watched(t *testing.T) {
 func TestList_Jobs(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
-	require.Zero(t, start(t, machines, "run", "-value", "db-2:7", "-once", "4711", name+"/build", "--", "true").status(t))
+	expectStatus(t, 0, "run", "-value", "db-2:7", "-once", "4711", name+"/build", "--", "true")
 	defer forget(t, name+"/build")
 
 	// Client.Once writes only the tick.
@@ -167,11 +167,11 @@ func TestList_Terminal(t *testing.T) {
 
 	hold(t, "-s", "-value", "r", name+"/b")
 	start(t, machines, "run", "-x", "-value", "w", name+"/b", "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"w"`)
+	awaitFirstWaiter(t, name, "w")
 
 	hold(t, "-n", "1", "-value", "s", name+"/c")
 	start(t, machines, "run", "-n", "1", "-value", "t", name+"/c", "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"t"`)
+	awaitFirstWaiter(t, name, "t")
 
 	sharing, stop := context.WithCancel(t.Context())
 	defer stop()

@@ -17,8 +17,7 @@ import (
 // run leaves the tick for the next host.
 func TestOnce(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	run := func(tick, script string) (output string, status int) {
 		p := start(t, machines, "run", "-once", tick, name, "--", "sh", "-c", script)
 		status = p.status(t)
@@ -78,8 +77,7 @@ func TestOnce_Number(t *testing.T) {
 // `locker run` explains the skip even without -verbose.
 func TestOnce_Week(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	for _, c := range []struct{ week, prints string }{
 		{"52", "^runs\n$"},
 		{"53", "^runs\n$"},
@@ -140,8 +138,7 @@ func TestOnce_Hangs(t *testing.T) {
 func TestOnce_Today(t *testing.T) {
 	t.Parallel()
 	for _, zone := range []string{"Pacific/Kiritimati", "Europe/Helsinki", "Pacific/Pago_Pago"} {
-		name := etcdtest.NewName()
-		t.Cleanup(func() { forget(t, name) })
+		name := newJob(t)
 		run := func(flag, tick string) string {
 			cmd := shell(`exec "$0" run `+flag+` "`+tick+`" "$1" -- echo runs`, program, name)
 			cmd.Env = []string{"TZ=" + zone}
@@ -188,8 +185,7 @@ func TestOnce_Zone(t *testing.T) {
 	} {
 		t.Run(zone, func(t *testing.T) {
 			t.Parallel()
-			name := etcdtest.NewName()
-			t.Cleanup(func() { forget(t, name) })
+			name := newJob(t)
 			for _, c := range runs {
 				cmd := shell(`exec "$0" run `+c.args+` "$1" -- echo runs`, program, name)
 				cmd.Env = []string{"TZ=" + zone}
@@ -206,8 +202,7 @@ func TestOnce_Zone(t *testing.T) {
 // A host whose clock is set to 1970 neither runs the job nor makes other hosts repeat it.
 func TestOnce_Clock(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	for _, c := range []struct {
 		tick   string
 		status int
@@ -228,8 +223,7 @@ func TestOnce_Clock(t *testing.T) {
 // Client.Once and the CLI share a job's ticks.
 func TestOnce_Library(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	tick := time.Date(2024, 5, 1, 12, 0, 0, 0, time.UTC)
 	c, err := locker.New(machines, 5, 15, t.Context())
 	require.NoError(t, err)
@@ -255,8 +249,7 @@ func TestOnce_Library(t *testing.T) {
 // With -every, a job runs once per interval.
 func TestOnce_Every(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 
 	began := time.Now()
 	ran := 0
@@ -278,8 +271,7 @@ func TestOnce_Every(t *testing.T) {
 // without running the job.
 func TestOnce_ForeignKey(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	for _, value := range []string{"mine", time.Now().Add(3 * time.Hour).UTC().Format(time.RFC3339Nano)} {
 		_, err := etcdtest.Connect(t, machines).Put(t.Context(), name+"/.once", value)
 		require.NoError(t, err)
@@ -292,6 +284,13 @@ func TestOnce_ForeignKey(t *testing.T) {
 		}
 		require.NotContains(t, p.all(t), "runs")
 	}
+}
+
+// newJob returns a unique name for a job, whose record is deleted when the test finishes.
+func newJob(t *testing.T) string {
+	name := etcdtest.NewName()
+	t.Cleanup(func() { forget(t, name) })
+	return name
 }
 
 // forget deletes a job's record.
@@ -308,11 +307,10 @@ func forceRelease() string {
 // Timeouts that aren't positive mean the default for every request, including those about the tick.
 func TestOnce_ZeroTimeouts(t *testing.T) {
 	t.Parallel()
-	name := etcdtest.NewName()
-	t.Cleanup(func() { forget(t, name) })
+	name := newJob(t)
 	p := start(t, machines, "run", "-command-timeout", "0", "-dial-timeout", "-1s", "-every", "24h", name, "--",
 		"echo", "runs")
 	require.Zero(t, p.status(t))
 	require.Equal(t, "runs\n", p.all(t))
-	require.Zero(t, start(t, machines, "check", "-command-timeout", "0", name).status(t))
+	expectStatus(t, 0, "check", "-command-timeout", "0", name)
 }

@@ -15,7 +15,7 @@ func TestEmptiedOutput(t *testing.T) {
 	t.Parallel()
 	done, busy := etcdtest.NewName(), etcdtest.NewName()
 	t.Cleanup(func() { forget(t, done) })
-	require.Zero(t, start(t, machines, "run", "-once", "2020-02-03", done, "--", "true").status(t))
+	expectStatus(t, 0, "run", "-once", "2020-02-03", done, "--", "true")
 	hold(t, busy)
 
 	for script, emptied := range map[string]bool{

@@ -31,22 +31,22 @@ func TestPartition(t *testing.T) {
 	var both atomic.Int32 // trials in which etcdctl's command overlapped with the next holder
 	var running sync.WaitGroup
 	for i := range trials {
-		n := etcdtest.NewNetwork(t, machines)
-		t.Cleanup(n.Heal)
+		network := etcdtest.NewNetwork(t, machines)
+		t.Cleanup(network.Heal)
 		ours, theirs := newLife(t), newLife(t)
 		name := etcdtest.NewName()
 
-		p := start(t, n.Endpoints(), "run", "-ttl", ttl.String(), name, "--", "sh", "-c", stubborn(ours))
-		e := etcdctl(t, n.Endpoints(), "lock", "--ttl", "5", name+"-etcdctl", "--", "sh", "-c", stubborn(theirs))
+		p := start(t, network.Endpoints(), "run", "-ttl", ttl.String(), name, "--", "sh", "-c", stubborn(ours))
+		e := etcdctl(t, network.Endpoints(), "lock", "--ttl", "5", name+"-etcdctl", "--", "sh", "-c", stubborn(theirs))
 		t.Cleanup(func() { unix.Kill(-e.Process.Pid, unix.SIGKILL) })
-		etcdtest.ReceiveWithin(t, ours.began, soon)
-		etcdtest.ReceiveWithin(t, theirs.began, soon)
+		ours.awaitStart(t)
+		theirs.awaitStart(t)
 		overlap := rival(t, name, ours)
 
 		running.Go(func() { // spreads the faults over three keepalive intervals
 			time.Sleep(ttl * time.Duration(i) / trials)
 			fault := etcdtest.Partitions[faults[i%len(faults)]]
-			fault(n, ttl)
+			fault(network, ttl)
 		})
 		running.Go(func() {
 			ctx, cancel := context.WithTimeout(t.Context(), soon)
@@ -75,17 +75,17 @@ func TestPartition(t *testing.T) {
 // SIGTERM arrives early enough for a command that needs most of the grace period to stop.
 func TestPartition_Grace(t *testing.T) {
 	t.Parallel()
-	n := etcdtest.NewNetwork(t, machines)
+	network := etcdtest.NewNetwork(t, machines)
 	l := newLife(t)
 	name := etcdtest.NewName()
-	p := start(t, n.Endpoints(), "run", "-ttl", "6s", "-grace", "2s", name, "--", "sh", "-c",
+	p := start(t, network.Endpoints(), "run", "-ttl", "6s", "-grace", "2s", name, "--", "sh", "-c",
 		l.script()+"trap 'sleep 1.2; echo stopped in order; exit 0' TERM; while :; do sleep 0.05; done")
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 	overlap := rival(t, name, l)
 
-	n.Swallow()
+	network.Swallow()
 
-	require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+	requireNoOverlap(t, overlap)
 	require.Equal(t, 74, p.status(t))
 	require.Contains(t, p.all(t), "stopped in order")
 }
@@ -93,15 +93,15 @@ func TestPartition_Grace(t *testing.T) {
 // A partition that heals before the grace period starts has no effect.
 func TestPartition_Short(t *testing.T) {
 	t.Parallel()
-	n := etcdtest.NewNetwork(t, machines)
+	network := etcdtest.NewNetwork(t, machines)
 	l := newLife(t)
 	name := etcdtest.NewName()
-	p := start(t, n.Endpoints(), "run", "-ttl", "15s", name, "--", "sh", "-c", l.script()+"sleep 10; echo undisturbed")
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	p := start(t, network.Endpoints(), "run", "-ttl", "15s", name, "--", "sh", "-c", l.script()+"sleep 10; echo undisturbed")
+	l.awaitStart(t)
 
-	n.Swallow()
+	network.Swallow()
 	time.Sleep(2 * time.Second) // the length of the partition
-	n.Heal()
+	network.Heal()
 
 	require.Zero(t, p.status(t))
 	require.Equal(t, "undisturbed", strings.TrimSpace(p.all(t)))
@@ -114,14 +114,14 @@ func TestPartition_AtTheEnd(t *testing.T) {
 	for _, ttl := range []string{"3s", "60s"} {
 		t.Run(ttl, func(t *testing.T) {
 			t.Parallel()
-			n := etcdtest.NewNetwork(t, machines)
+			network := etcdtest.NewNetwork(t, machines)
 			l := newLife(t)
-			p := start(t, n.Endpoints(), "run", "-ttl", ttl, etcdtest.NewName(), "--", "sh", "-c",
+			p := start(t, network.Endpoints(), "run", "-ttl", ttl, etcdtest.NewName(), "--", "sh", "-c",
 				"trap 'exit 3' USR1; "+l.script()+"while :; do sleep 0.05; done")
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			l.awaitStart(t)
 
-			n.Swallow()
-			require.NoError(t, p.Process.Signal(unix.SIGUSR1))
+			network.Swallow()
+			p.signal(t, unix.SIGUSR1)
 
 			require.Equal(t, 3, p.status(t))
 			require.Contains(t, p.all(t), "the locks stay held until their lease expires")

@@ -43,6 +43,13 @@ func expect(t *testing.T, status int, output string, args ...string) string {
 	return p.all(t)
 }
 
+// expectStatus is like expect, but ignores the output.
+func expectStatus(t *testing.T, status int, args ...string) {
+	t.Helper()
+	p := start(t, machines, args...)
+	require.Equal(t, status, p.status(t), args)
+}
+
 // hold starts `locker run` with the given arguments, and blocks until its command has started. The
 // command keeps running for the rest of the test.
 func hold(t *testing.T, args ...string) *process {
@@ -132,6 +139,12 @@ func reportRaces(t *testing.T) string {
 		}
 	})
 	return fmt.Sprintf("GORACE=atexit_sleep_ms=0 log_path='%s'", filepath.Join(dir, "race"))
+}
+
+// signal sends a signal to the process alone, not to its group.
+func (p *process) signal(t *testing.T, s os.Signal) {
+	t.Helper()
+	require.NoError(t, p.Process.Signal(s))
 }
 
 // status waits for the process to exit, and returns its exit status.

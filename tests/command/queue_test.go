@@ -64,23 +64,23 @@ func TestQueue_SeveralNames(t *testing.T) {
 // If a waiter's lease expires during an outage, it loses only its place in the queue.
 func TestQueue_Outage(t *testing.T) {
 	t.Parallel()
-	n := etcdtest.NewNetwork(t, machines)
+	network := etcdtest.NewNetwork(t, machines)
 	name := etcdtest.NewName()
 	l := newLife(t)
 	script := l.script() + "trap 'exit 0' USR1; while :; do sleep 0.05; done"
 	holder := start(t, machines, "run", name, "--", "sh", "-c", script)
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
-	p := start(t, n.Endpoints(), "--command-timeout", "1m",
+	p := start(t, network.Endpoints(), "--command-timeout", "1m",
 		"run", "-ttl", "2s", "-value", "second", name, "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"second"`)
+	awaitFirstWaiter(t, name, "second")
 
-	n.Swallow()
+	network.Swallow()
 	awaitList(t, name, `"waiters":[]`)
-	n.Heal()
-	awaitList(t, name, `"waiters":[{"value":"second"`)
+	network.Heal()
+	awaitFirstWaiter(t, name, "second")
 
-	require.NoError(t, holder.Process.Signal(unix.SIGUSR1))
+	holder.signal(t, unix.SIGUSR1)
 	require.Zero(t, p.status(t))
 }
 
@@ -91,10 +91,10 @@ func TestQueue_LaterNames(t *testing.T) {
 	name := etcdtest.NewName()
 	hold(t, name+"-b")
 	start(t, machines, "run", "-value", "second", name+"-a", name+"-b", name+"-c", "--", "true")
-	awaitList(t, name+"-b", `"waiters":[{"value":"second"`)
+	awaitFirstWaiter(t, name+"-b", "second")
 
-	require.Equal(t, 75, start(t, machines, "run", "-try", name+"-a", "--", "true").status(t))
-	require.Zero(t, start(t, machines, "run", "-wait", "20", name+"-c", "--", "true").status(t))
+	expectStatus(t, 75, "run", "-try", name+"-a", "--", "true")
+	expectStatus(t, 0, "run", "-wait", "20", name+"-c", "--", "true")
 }
 
 // A run that loses one lock while it waits for the next starts over instead of continuing to wait.
@@ -103,13 +103,13 @@ func TestQueue_Lost(t *testing.T) {
 	a, b := etcdtest.NewName()+"-a", etcdtest.NewName()+"-b"
 	holder := hold(t, b)
 	p := start(t, machines, "run", "-verbose", "-ttl", "5", "-value", "second", a, b, "--", "echo", "it runs")
-	awaitList(t, b, `"waiters":[{"value":"second"`)
+	awaitFirstWaiter(t, b, "second")
 
 	_, err := etcdtest.Connect(t, machines).Delete(t.Context(), a)
 	require.NoError(t, err)
 	p.awaitOutput(t, "retrying: ")
 
-	require.NoError(t, holder.Process.Signal(unix.SIGTERM))
+	holder.signal(t, unix.SIGTERM)
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "it runs\n")
 }
@@ -120,8 +120,8 @@ func TestQueue_WaitAndTry(t *testing.T) {
 	name := etcdtest.NewName()
 	l := newLife(t)
 	start(t, machines, "run", name, "--", "sh", "-c", l.script()+"sleep 1")
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
-	require.Zero(t, start(t, machines, "run", "-wait", "30s", name, "--", "true").status(t))
-	require.Zero(t, start(t, machines, "run", "-try", name, "--", "true").status(t))
+	expectStatus(t, 0, "run", "-wait", "30s", name, "--", "true")
+	expectStatus(t, 0, "run", "-try", name, "--", "true")
 }

@@ -38,7 +38,7 @@ func TestRelease_Interrupted(t *testing.T) {
 	began := time.Now()
 	p := start(t, machines, "release", "-force", name)
 	awaitList(t, name, `"value":"locker release on `)
-	require.NoError(t, p.Process.Signal(unix.SIGINT))
+	p.signal(t, unix.SIGINT)
 	p.awaitOutput(t, "the release is already in progress")
 
 	c, err := locker.New(machines, 5, 60, t.Context())
@@ -68,7 +68,7 @@ func TestRelease_Hangup(t *testing.T) {
 	p := launch(t, cmd, machines)
 	for range 2 {
 		awaitList(t, name, `"value":"locker release on `)
-		require.NoError(t, p.Process.Signal(unix.SIGHUP))
+		p.signal(t, unix.SIGHUP)
 	}
 
 	_, err := etcd.Revoke(t.Context(), lease)
@@ -86,10 +86,10 @@ func TestRelease_InterruptedTwice(t *testing.T) {
 	p := start(t, machines, "release", "-force", name)
 	awaitList(t, name, `"value":"locker release on `)
 
-	require.NoError(t, p.Process.Signal(unix.SIGINT))
+	p.signal(t, unix.SIGINT)
 	p.awaitOutput(t, "press Ctrl-C again to exit now, which keeps the lock held for longer")
 
-	require.NoError(t, p.Process.Signal(unix.SIGINT))
+	p.signal(t, unix.SIGINT)
 	require.Equal(t, -1, p.status(t), "the second SIGINT must kill the process")
 }
 
@@ -152,7 +152,7 @@ func TestRelease_Token(t *testing.T) {
 	}
 
 	old := suggestion()
-	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	p.signal(t, unix.SIGTERM)
 	p.status(t)
 	next := hold(t, "-ttl", "3", name)
 
@@ -189,21 +189,21 @@ func TestRelease_WithoutLease(t *testing.T) {
 	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
 	require.NoError(t, err)
 
-	require.Equal(t, 75, start(t, machines, "run", "-try", name, "--", "true").status(t))
+	expectStatus(t, 75, "run", "-try", name, "--", "true")
 	list := start(t, machines, "list", name)
 	require.Zero(t, list.status(t))
 	require.Regexp(t, `(?m) LEASE  WAITING\n\S+ +by hand +\d+ +0 +0$`, list.all(t))
 
 	waiter := start(t, machines, "run", "-value", "waiter", name, "--", "true")
 	awaitList(t, name, `"value":"by hand"`)
-	awaitList(t, name, `"waiters":[{"value":"waiter"`)
+	awaitFirstWaiter(t, name, "waiter")
 	awaitList(t, name[:len(name)-1], `"plain":true`)
 
 	forced := start(t, machines, "release", "-force", name)
 	require.Zero(t, forced.status(t))
 	require.Contains(t, forced.all(t), "a key without a lease, with the value by hand; it was deleted")
 	require.Zero(t, waiter.status(t))
-	require.Zero(t, start(t, machines, "run", "-try", name, "--", "true").status(t))
+	expectStatus(t, 0, "run", "-try", name, "--", "true")
 }
 
 // After a forced release, the previous holder's command is dead before another client acquires the
@@ -212,22 +212,22 @@ func TestRelease_NoOverlap(t *testing.T) {
 	t.Parallel()
 	for what, fault := range map[string]func(etcdtest.Network){
 		"connected":   func(etcdtest.Network) {},
-		"partitioned": func(n etcdtest.Network) { n.Swallow() },
+		"partitioned": func(network etcdtest.Network) { network.Swallow() },
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
-			n := etcdtest.NewNetwork(t, machines)
+			network := etcdtest.NewNetwork(t, machines)
 			l := newLife(t)
 			name := etcdtest.NewName()
-			p := start(t, n.Endpoints(), "run", "-ttl", "6s", name, "--", "sh", "-c", stubborn(l))
-			etcdtest.ReceiveWithin(t, l.began, soon)
+			p := start(t, network.Endpoints(), "run", "-ttl", "6s", name, "--", "sh", "-c", stubborn(l))
+			l.awaitStart(t)
 			overlap := rival(t, name, l)
-			awaitList(t, name, `"waiters":[{"value":"rival"`)
+			awaitFirstWaiter(t, name, "rival")
 
-			fault(n)
-			require.Zero(t, start(t, machines, "release", "-force", name).status(t))
+			fault(network)
+			expectStatus(t, 0, "release", "-force", name)
 
-			require.False(t, etcdtest.ReceiveWithin(t, overlap, soon))
+			requireNoOverlap(t, overlap)
 			require.Equal(t, 74, p.status(t))
 		})
 	}
@@ -240,7 +240,7 @@ func TestRelease_NoSpace(t *testing.T) {
 	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
 	l := newLife(t)
 	p := start(t, endpoints, "run", "-ttl", "3", "job", "--", "sh", "-c", stubborn(l))
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
 	maintenance := pb.NewMaintenanceClient(etcdtest.Connect(t, endpoints).ActiveConnection())
 	members, err := etcdtest.Connect(t, endpoints).MemberList(t.Context())

@@ -186,7 +186,7 @@ func TestSample_Heartbeat(t *testing.T) {
 
 	require.NoError(t, p.Process.Kill())
 	d.proceed(t)
-	etcdtest.ReceiveWithin(t, l.over, soon)
+	l.awaitExit(t)
 	expect(t, 0, "", "run", d.name, "--", "true")
 }
 
@@ -215,7 +215,7 @@ func TestSample_HeartbeatDuringRollback(t *testing.T) {
 			require.Equal(t, 1, p.status(t))
 			require.NotContains(t, p.all(t), "tested")
 			expect(t, 1, "", "get", d.name)
-			etcdtest.ReceiveWithin(t, l.over, soon)
+			l.awaitExit(t)
 		})
 	}
 }
@@ -269,8 +269,7 @@ func TestSample_BrokenHost(t *testing.T) {
 	for job, work := range map[string]string{"nightly-backup": "pg_dump", "invoices": "send-invoices"} {
 		t.Run(job, func(t *testing.T) {
 			t.Parallel()
-			name := etcdtest.NewName()
-			t.Cleanup(func() { forget(t, name) })
+			name := newJob(t)
 			command := noonZone() + strings.Replace(cronJob(t, job), job, name, 1)
 
 			broken := newSampleDir(t, "sh")

@@ -20,6 +20,12 @@ func awaitList(t *testing.T, name, text string) {
 	})
 }
 
+// awaitFirstWaiter blocks until the waiter with the given value is at the head of a lock's queue.
+func awaitFirstWaiter(t *testing.T, name, value string) {
+	t.Helper()
+	awaitList(t, name, `"waiters":[{"value":"`+value+`"`)
+}
+
 func TestListGetWatchRelease(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
@@ -31,11 +37,11 @@ func TestListGetWatchRelease(t *testing.T) {
 
 	// The value contains a terminal escape sequence.
 	p := start(t, machines, "run", "-value", "a\x1b[31mlien", "-ttl", "3s", name, "--", "sh", "-c", stubborn(l))
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 	watching.awaitOutput(t, `"value":"a\u001b[31mlien"`)
 	forPeople.awaitOutput(t, `is held by "a\x1b[31mlien"`)
 	next := start(t, machines, "run", "-value", "next", name, "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"next"`)
+	awaitFirstWaiter(t, name, "next")
 
 	get := start(t, machines, "get", name)
 	require.Zero(t, get.status(t))
@@ -58,9 +64,9 @@ func TestListGetWatchRelease(t *testing.T) {
 
 	// The command ignores SIGTERM, and is killed as soon as the loss is noticed.
 	require.Equal(t, 74, p.status(t))
-	etcdtest.ReceiveWithin(t, l.over, soon)
+	l.awaitExit(t)
 	watching.awaitOutput(t, `"value":"next"`)
-	require.NoError(t, watching.Process.Signal(unix.SIGTERM))
+	watching.signal(t, unix.SIGTERM)
 }
 
 // `locker get` prints a value verbatim, except that on a terminal it quotes one that contains
@@ -107,10 +113,10 @@ func TestWatch_Semaphore(t *testing.T) {
 	second := hold(t, "-n", "2", "-value", "second", name)
 	p.awaitOutput(t, name+" is held by first, second\n")
 
-	require.NoError(t, first.Process.Signal(unix.SIGTERM))
+	first.signal(t, unix.SIGTERM)
 	p.awaitOutput(t, name+" is held by second\n")
 	require.NotContains(t, p.output.String(), "free")
 
-	require.NoError(t, second.Process.Signal(unix.SIGTERM))
+	second.signal(t, unix.SIGTERM)
 	p.awaitOutput(t, name+" is free\n")
 }

@@ -52,7 +52,7 @@ func TestSignals(t *testing.T) {
 			if s != unix.SIGUSR1 && s != unix.SIGUSR2 {
 				require.NoError(t, unix.Kill(guardOf(t, p), s))
 			}
-			require.NoError(t, p.Process.Signal(s))
+			p.signal(t, s)
 
 			require.Equal(t, 9, p.status(t))
 			require.Contains(t, p.all(t), "outer")
@@ -67,7 +67,7 @@ func TestSignals_AtTheStart(t *testing.T) {
 	for range 6 {
 		p := start(t, machines, "run", etcdtest.NewName(), "--", "sleep", "300")
 		awaitChildren(t, p, 1)
-		require.NoError(t, p.Process.Signal(unix.SIGUSR1))
+		p.signal(t, unix.SIGUSR1)
 		require.Equal(t, 128+int(unix.SIGUSR1), p.status(t))
 	}
 }
@@ -78,9 +78,9 @@ func TestSignals_Waiting(t *testing.T) {
 	name := etcdtest.NewName()
 	hold(t, name)
 	p := start(t, machines, "run", "-value", "second", name, "--", "echo", "never")
-	awaitList(t, name, `"waiters":[{"value":"second"`)
+	awaitFirstWaiter(t, name, "second")
 
-	require.NoError(t, p.Process.Signal(unix.SIGTERM))
+	p.signal(t, unix.SIGTERM)
 	require.Equal(t, 128+15, p.status(t))
 	require.Empty(t, p.all(t))
 	awaitList(t, name, `"waiters":[]`)
@@ -138,7 +138,7 @@ func TestTerminal_AbortsScript(t *testing.T) {
 	require.NotContains(t, p.all(t), "next step")
 
 	p = hold(t, etcdtest.NewName())
-	require.NoError(t, p.Process.Signal(unix.SIGINT))
+	p.signal(t, unix.SIGINT)
 	require.Equal(t, 128+2, p.status(t))
 }
 
@@ -155,12 +155,12 @@ func TestTerminal_Status130(t *testing.T) {
 // command receives the signal.
 func TestTerminal_Unresponsive(t *testing.T) {
 	t.Parallel()
-	n := etcdtest.NewNetwork(t, machines)
+	network := etcdtest.NewNetwork(t, machines)
 	script := `ETCDCTL_ENDPOINTS="$2" "$0" run -ttl 60 "$1" -- sh -c 'echo ready; exec sleep 300'`
-	p, write := onTerminal(t, script, program, etcdtest.NewName(), strings.Join(n.Endpoints(), ","))
+	p, write := onTerminal(t, script, program, etcdtest.NewName(), strings.Join(network.Endpoints(), ","))
 	p.awaitOutput(t, "ready")
 
-	n.Swallow()
+	network.Swallow()
 	pressed := time.Now()
 	write(ctrlC)
 	require.Equal(t, -1, p.status(t))
@@ -244,7 +244,7 @@ func TestTerminal_Waiting(t *testing.T) {
 	name := etcdtest.NewName()
 	hold(t, "-value", "first", name)
 	start(t, machines, "run", "-value", "second", name, "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"second"`)
+	awaitFirstWaiter(t, name, "second")
 
 	master, slave := newTerminal(t)
 	p := launchOn(t, master, slave, program, "run", name, "--", "true")
@@ -264,7 +264,7 @@ func TestTerminal_WaitingStopped(t *testing.T) {
 	master, slave := newTerminal(t)
 	require.NoError(t, unix.IoctlSetInt(int(slave.Fd()), unix.TCXONC, unix.TCOOFF))
 	p := launchOn(t, master, slave, program, "run", "-value", "stopped", name, "--", "true")
-	awaitList(t, name, `"waiters":[{"value":"stopped"`)
+	awaitFirstWaiter(t, name, "stopped")
 
 	master, slave = newTerminal(t)
 	later := launchOn(t, master, slave, program, "run", name, "--", "true")

@@ -20,10 +20,10 @@ func TestStart_Removed(t *testing.T) {
 	name := etcdtest.NewName()
 	holder := hold(t, name)
 	p := launch(t, exec.Command(copied, "run", "-value", "second", name, "--", "true"), machines)
-	awaitList(t, name, `"waiters":[{"value":"second"`)
+	awaitFirstWaiter(t, name, "second")
 
 	require.NoError(t, os.Remove(copied))
-	require.NoError(t, holder.Process.Signal(os.Interrupt))
+	holder.signal(t, os.Interrupt)
 	require.Zero(t, p.status(t))
 }
 

@@ -15,20 +15,20 @@ func TestTLS_Renewed(t *testing.T) {
 	t.Parallel()
 	ca, foreign := certs.NewAuthority(t), certs.NewAuthority(t)
 	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: ca.ServerFlags(t)})
-	n := etcdtest.NewNetwork(t, cluster.Endpoints())
+	network := etcdtest.NewNetwork(t, cluster.Endpoints())
 	dir := t.TempDir()
 	l := newLife(t)
 
 	files := ca.IssueFiles(t, dir, "client")
-	p := start(t, n.Endpoints(), "--cacert", files.CA, "--cert", files.Cert, "--key", files.Key,
+	p := start(t, network.Endpoints(), "--cacert", files.CA, "--cert", files.Cert, "--key", files.Key,
 		"run", "-ttl", "5s", "job", "--", "sh", "-c", l.script()+"sleep 300")
-	etcdtest.ReceiveWithin(t, l.began, soon)
+	l.awaitStart(t)
 
 	foreign.IssueFiles(t, dir, "client")
-	n.Cut()
-	n.Heal()
+	network.Cut()
+	network.Heal()
 
-	etcdtest.ReceiveWithin(t, l.over, soon)
+	l.awaitExit(t)
 	require.Equal(t, 74, p.status(t))
 }
 
@@ -37,16 +37,16 @@ func TestTLS_Pipes(t *testing.T) {
 	t.Parallel()
 	ca := certs.NewAuthority(t)
 	cluster := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: ca.ServerFlags(t)})
-	n := etcdtest.NewNetwork(t, cluster.Endpoints())
+	network := etcdtest.NewNetwork(t, cluster.Endpoints())
 	files := ca.IssueFiles(t, t.TempDir(), "client")
 
-	n.Swallow()
+	network.Swallow()
 	script := `cat "$2" "$3" | "$0" --cacert <(cat "$1") --cert /dev/stdin --key /dev/stdin ` +
 		`--command-timeout 2s run -verbose -wait 1m job -- echo ran`
-	p := launch(t, shell(script, program, files.CA, files.Cert, files.Key), n.Endpoints())
+	p := launch(t, shell(script, program, files.CA, files.Cert, files.Key), network.Endpoints())
 	p.awaitOutput(t, "retrying")
 
-	n.Heal()
+	network.Heal()
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "ran\n")
 }

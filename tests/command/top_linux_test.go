@@ -53,7 +53,7 @@ func TestTop(t *testing.T) {
 			p.awaitOutput(t, "s ago")
 
 			if test.signal != 0 {
-				require.NoError(t, p.Process.Signal(test.signal))
+				p.signal(t, test.signal)
 			}
 			_, err = master.WriteString(test.typed)
 			require.NoError(t, err)
