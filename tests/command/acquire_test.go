@@ -30,9 +30,9 @@ func TestAcquire(t *testing.T) {
 	name := etcdtest.NewName()
 	token := detach(t, "-ttl", "2h", "-value", "first", name)
 	expect(t, 0, `"value":"first","token":`+token+`,.*"detached":true,"expires_in":7\d{3}}`, "list", "-json", name)
-	expect(t, 75, "^locker: "+name+" is held by first, detached, expires in 1h59m\n$",
+	expect(t, exitBusy, "^locker: "+name+" is held by first, detached, expires in 1h59m\n$",
 		"acquire", "-ttl", "1h", "-try", name)
-	expect(t, 75, "first", "acquire", "-ttl", "1h", "-wait", "3s", name)
+	expect(t, exitBusy, "first", "acquire", "-ttl", "1h", "-wait", "3s", name)
 
 	var waiters []*process
 	for _, value := range []string{"second", "third"} {
@@ -42,18 +42,18 @@ func TestAcquire(t *testing.T) {
 
 	// An empty or missing token is a usage error.
 	for _, empty := range [][]string{{"-token", "", name}, {"-token=", name}, {"-token", name}, {name, "-token"}} {
-		expect(t, 64, "-token", append([]string{"release", "-force"}, empty...)...)
+		expect(t, exitUsage, "-token", append([]string{"release", "-force"}, empty...)...)
 	}
 
 	for _, next := range waiters {
 		expect(t, 0, "it was released\n$", "release", "-force", "-token", token, name)
 		require.Zero(t, next.status(t))
-		expect(t, 75, "its holder has changed", "release", "-force", "-token", token, name)
+		expect(t, exitBusy, "its holder has changed", "release", "-force", "-token", token, name)
 		token = tokenLine.FindString(next.all(t))
 	}
 
 	expect(t, 0, "is held by third .*; it was taken away\n$", "release", "-force", name)
-	expect(t, 1, "is free", "release", "-force", "-token", token, name)
+	expect(t, exitNotFound, "is free", "release", "-force", "-token", token, name)
 }
 
 // Even without a terminal, a wait is reported on standard error, apart from the token.
@@ -86,7 +86,7 @@ func TestAcquire_Usage(t *testing.T) {
 		"-ttl 2 -try -wait 1m a":      "-ttl 2 is in seconds",
 		"-ttl 1h NAME/.waiting/entry": "reserved",
 	} {
-		expect(t, 64, message, append([]string{"acquire"}, replace(strings.Fields(args), "NAME", name)...)...)
+		expect(t, exitUsage, message, append([]string{"acquire"}, replace(strings.Fields(args), "NAME", name)...)...)
 	}
 	expect(t, 0, "^$", "list", "-json", name)
 }
@@ -108,7 +108,7 @@ func TestAcquire_Interrupted(t *testing.T) {
 	require.EqualValues(t, 15, lease.GrantedTTL)
 
 	p.signal(t, unix.SIGTERM)
-	require.Equal(t, 128+15, p.status(t))
+	require.Equal(t, exitSignal(unix.SIGTERM), p.status(t))
 	require.Regexp(t, "^(locker: waiting for .*\n)*$", p.all(t))
 	expect(t, 0, `"waiters":\[\]`, "list", "-json", name)
 }
@@ -123,9 +123,9 @@ func TestAcquire_BrokenPipe(t *testing.T) {
 	cmd.Stderr = &stderr
 
 	p := launch(t, cmd, machines)
-	require.Equal(t, 70, p.status(t))
+	require.Equal(t, exitOther, p.status(t))
 	require.Regexp(t, "^locker: print the token: .*broken pipe\n$", stderr.String())
-	expect(t, 1, "", "get", name)
+	expect(t, exitNotFound, "", "get", name)
 }
 
 // brokenPipe returns a pipe that has no reader.

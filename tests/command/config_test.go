@@ -31,12 +31,12 @@ func TestConfig(t *testing.T) {
 
 	nowhere := etcdtest.Refused(t)
 	status, text = run("ETCDCTL_ENDPOINTS="+nowhere, "--command-timeout", "1s", "list")
-	require.Equal(t, 69, status)
+	require.Equal(t, exitUnreachable, status)
 	require.Contains(t, text, "is not responding at "+nowhere)
 
 	require.NoError(t, os.WriteFile(path, []byte("ETCDCTL_ENDPOINTS="+nowhere), 0o644))
 	status, text = run("A=b", "--command-timeout", "1s", "list")
-	require.Equal(t, 69, status)
+	require.Equal(t, exitUnreachable, status)
 	require.Contains(t, text, "is not responding at "+nowhere+" (set in "+path+")")
 }
 
@@ -49,7 +49,7 @@ func TestConfig_WrongVariable(t *testing.T) {
 		"list -h":                        0,
 		"help run":                       0,
 		"version":                        0,
-		"list":                           64,
+		"list":                           exitUsage,
 		"list --command-timeout 5s NAME": 0,
 		"--command-timeout 5s list NAME": 0,
 	} {
@@ -59,7 +59,7 @@ func TestConfig_WrongVariable(t *testing.T) {
 		p := launch(t, cmd, machines)
 		require.Equal(t, want, p.status(t), args)
 		explained := strings.Contains(p.all(t), `ETCDCTL_COMMAND_TIMEOUT="soon": must be a number of seconds`)
-		require.Equal(t, want == 64, explained, args)
+		require.Equal(t, want == exitUsage, explained, args)
 	}
 }
 
@@ -75,7 +75,7 @@ func TestConfig_EndlessFiles(t *testing.T) {
 		`"$0" get -cert <(yes) -key /dev/null a`:                               "16 MiB",
 	} {
 		p := launch(t, shell(script, program), machines)
-		require.Equal(t, 64, p.status(t), script)
+		require.Equal(t, exitUsage, p.status(t), script)
 		require.Regexp(t, "^locker: .*/dev/.* exceeds the size limit of "+limit+".*\n$", p.all(t))
 	}
 }

@@ -101,7 +101,7 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 		lives  bool
 	}{
 		"the command exits": {then: "exit 3", status: 3, lives: true},
-		"the lock is lost":  {then: `"$0" release -force "$1"; sleep 300`, status: 74},
+		"the lock is lost":  {then: `"$0" release -force "$1"; sleep 300`, status: exitLost},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -138,7 +138,7 @@ func TestDescendants_LeaveRunningAfterAPause(t *testing.T) {
 	p.awaitOutput(t, "did not confirm in time")
 	p.signal(t, unix.SIGCONT)
 
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 	require.NotContains(t, p.all(t), "OOM")
 }
 
@@ -167,7 +167,7 @@ func TestDescendants_LeaveRunningWithAPausedGuard(t *testing.T) {
 
 	l.awaitExit(t)
 	p.signal(t, unix.SIGCONT)
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 }
 
 // The message about terminated processes doesn't recommend -leave-running to someone who passed it.
@@ -183,7 +183,7 @@ func TestDescendants_LeaveRunningInAPartition(t *testing.T) {
 
 	p.awaitOutput(t, "(sleep)")
 	require.Regexp(t, `that the command left running: \d+ \(sleep\)\n`, p.output.String())
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 }
 
 // In many containers, PID 1 doesn't reap orphans. The resulting zombies don't delay `locker run`.

@@ -25,7 +25,7 @@ func TestDetached(t *testing.T) {
 	require.NoError(t, err)
 
 	const note = `, detached, expires in 36[45]d`
-	expect(t, 75, `is held by alice`+note+`\n$`, "run", "-try", name, "--", "true")
+	expect(t, exitBusy, `is held by alice`+note+`\n$`, "run", "-try", name, "--", "true")
 	expect(t, 0, `  held by alice`+note+`\n$`, "list", "-clients", name)
 	expect(t, 0, `"detached":true,"expires_in":3153\d{4}}\n$`, "list", "-json", name)
 	expect(t, 0, `WAITING\n\S+ +alice +\d+ +[0-9a-f]{16} +0\n$`, "list", name)
@@ -33,8 +33,8 @@ func TestDetached(t *testing.T) {
 	waiter := start(t, machines, "run", "-value", "bob", name, "--", "true")
 	awaitFirstWaiter(t, name, "bob")
 	suggestion := fmt.Sprintf(`%s\), with 1 waiting; .* will not be notified; .* -force -token %d `, note, token)
-	expect(t, 64, suggestion, "release", name)
-	expect(t, 75, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
+	expect(t, exitUsage, suggestion, "release", name)
+	expect(t, exitBusy, "its holder has changed", "release", "-force", "-token", fmt.Sprint(attached.Token), name)
 
 	expect(t, 0, `, detached\), and 1 wait for it; it was released\n$`,
 		"release", "-force", "-token", fmt.Sprint(token), name)

@@ -29,7 +29,7 @@ func TestExtend(t *testing.T) {
 	n, err := strconv.Atoi(token)
 	require.NoError(t, err)
 	for _, other := range []int{0, n - 1, n + 1} {
-		expect(t, 74, "different token", "extend", "-token", fmt.Sprint(other), name)
+		expect(t, exitLost, "different token", "extend", "-token", fmt.Sprint(other), name)
 	}
 
 	before := left()
@@ -38,18 +38,18 @@ func TestExtend(t *testing.T) {
 	require.Greater(t, left(), before)
 
 	expect(t, 0, "it was released", "release", "-force", "-token", token, name)
-	expect(t, 74, "has expired or was released", "extend", "-token", token, name)
+	expect(t, exitLost, "has expired or was released", "extend", "-token", token, name)
 
 	extendOwn := `exec "$0" extend -token "$LOCKER_TOKEN" "$LOCKER_NAME"`
-	expect(t, 74, "not detached", "run", name, "--", "sh", "-c", extendOwn, program)
+	expect(t, exitLost, "not detached", "run", name, "--", "sh", "-c", extendOwn, program)
 }
 
 func TestExtend_Usage(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
-	expect(t, 64, "-token is required", "extend", name)
-	expect(t, 64, "must be a fencing token", "extend", "-token", "", name)
-	expect(t, 64, "must be a fencing token", "extend", "-token", name)
-	expect(t, 64, "takes one name", "extend", "-token", "1")
-	expect(t, 64, "name", "extend", "-token", "1", "")
+	expect(t, exitUsage, "-token is required", "extend", name)
+	expect(t, exitUsage, "must be a fencing token", "extend", "-token", "", name)
+	expect(t, exitUsage, "must be a fencing token", "extend", "-token", name)
+	expect(t, exitUsage, "takes one name", "extend", "-token", "1")
+	expect(t, exitUsage, "name", "extend", "-token", "1", "")
 }

@@ -70,14 +70,14 @@ func TestFinished_Endless(t *testing.T) {
 		{
 			tick:   "4711",
 			script: "sleep 300 &",
-			status: 70,
+			status: exitOther,
 			says:   `counts as failed \(use -leave-running.*\)\n$`,
 			again:  retried,
 		},
 		{
 			tick:   "2024-05-01",
 			script: "sleep 300 &",
-			status: 70,
+			status: exitOther,
 			says:   "counts as failed .*-leave-running.*; this tick will not be retried\n$",
 			again:  "^locker: .* already ran and failed for tick 2024-05-01T.*\n$",
 		},
@@ -103,7 +103,7 @@ func TestFinished_Endless(t *testing.T) {
 		require.Regexp(t, advice, c.all(t))
 
 		if c.tick != "" {
-			expect(t, 2, "has never succeeded, failing since", "check", c.name)
+			expect(t, checkCritical, "has never succeeded, failing since", "check", c.name)
 		}
 		expect(t, 0, c.again, run(c.tick, c.name, "echo runs")...)
 		require.Regexp(t, c.says, c.all(t))
@@ -120,9 +120,9 @@ func TestFinished_Tick(t *testing.T) {
 	p.awaitOutput(t, "ready")
 
 	p.signal(t, unix.SIGTERM)
-	require.Equal(t, 70, p.status(t))
+	require.Equal(t, exitOther, p.status(t))
 	require.Contains(t, p.all(t), "its background jobs had to be terminated")
-	expect(t, 2, "has never succeeded, failing since", "check", name)
+	expect(t, checkCritical, "has never succeeded, failing since", "check", name)
 
 	expect(t, 0, "terminated processes", "run", "-once", "2024-05-01", name, "--", "sh", "-c", "setsid sleep 300 &")
 	expect(t, 0, "^OK: [^,]*, at [^,]*$", "check", name)
@@ -135,14 +135,14 @@ func TestFinished_Guarded(t *testing.T) {
 		fault  func(*process) error
 		status int
 	}{
-		"terminated":      {func(p *process) error { return p.Process.Signal(unix.SIGTERM) }, 128 + 15},
-		"killed":          {func(p *process) error { return p.Process.Kill() }, -1},
-		"stopped":         {func(p *process) error { return p.Process.Signal(unix.SIGSTOP) }, 74},
-		"without a guard": {func(p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, 70},
+		"terminated":      {func(p *process) error { return p.Process.Signal(unix.SIGTERM) }, exitSignal(unix.SIGTERM)},
+		"killed":          {func(p *process) error { return p.Process.Kill() }, diedOfSignal},
+		"stopped":         {func(p *process) error { return p.Process.Signal(unix.SIGSTOP) }, exitLost},
+		"without a guard": {func(p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, exitOther},
 		"partitioned": {func(p *process) error {
 			p.network.Swallow()
 			return nil
-		}, 74},
+		}, exitLost},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -168,7 +168,7 @@ func TestFinished_Guarded(t *testing.T) {
 			require.Equal(t, c.status, p.status(t))
 
 			p = start(t, machines, "get", name+"/.once")
-			require.Equal(t, 1, p.status(t), "an interrupted run must not record its tick")
+			require.Equal(t, exitNotFound, p.status(t), "an interrupted run must not record its tick")
 		})
 	}
 }
@@ -217,7 +217,7 @@ func TestOnce_Outage(t *testing.T) {
 		"short": {ttl: "60s", heals: true},
 		"long": {
 			ttl:     "5s",
-			status:  69,
+			status:  exitUnreachable,
 			message: "sh succeeded, but the tick may not have been recorded, so it may run again: etcd is not responding",
 			again:   "runs\n",
 		},

@@ -56,7 +56,7 @@ func TestGrace_NobodyReads(t *testing.T) {
 
 			w.Close()
 			p.output.read(r)
-			require.Equal(t, 74, p.status(t))
+			require.Equal(t, exitLost, p.status(t))
 		})
 	}
 }
@@ -76,6 +76,6 @@ func TestGrace_NoReprieve(t *testing.T) {
 	network.Heal()
 
 	l.awaitExit(t)
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 	require.Contains(t, p.all(t), "not renewed in time")
 }

@@ -30,7 +30,7 @@ func TestGuard_Killed(t *testing.T) {
 			require.NoError(t, unix.Kill(guardOf(t, p), s))
 
 			requireNoOverlap(t, overlap)
-			require.Equal(t, 70, p.status(t))
+			require.Equal(t, exitOther, p.status(t))
 			require.Contains(t, p.all(t), "its guard process died")
 		})
 	}
@@ -57,7 +57,7 @@ func TestGuard_SparesOthers(t *testing.T) {
 	l.awaitStart(t)
 
 	require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
-	require.Equal(t, 70, p.status(t))
+	require.Equal(t, exitOther, p.status(t))
 	require.True(t, l.executes())
 
 	for _, pid := range l.processes() {
@@ -92,7 +92,7 @@ func TestGuard_Deadline(t *testing.T) {
 	}{
 		"in time":          {[]int64{now.Nano() + int64(time.Hour)}, "begun\n", 5},
 		"extended in time": {[]int64{now.Nano(), now.Nano() + int64(time.Hour)}, "begun\n", 5},
-		"too late":         {[]int64{now.Nano(), 0}, "", 74},
+		"too late":         {[]int64{now.Nano(), 0}, "", exitLost},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()

@@ -67,10 +67,10 @@ func TestKilled_Message(t *testing.T) {
 		status  int
 		message string
 	}{
-		"kill -KILL $$": {128 + 9, "locker: sh was terminated by SIGKILL, possibly from the out-of-memory (OOM) killer\n"},
-		"kill -SEGV $$": {128 + 11, "locker: sh was terminated by SIGSEGV\n"},
-		"kill -TERM $$": {128 + 15, ""},
-		"kill -PIPE $$": {128 + 13, ""},
+		"kill -KILL $$": {exitSignal(unix.SIGKILL), "locker: sh was terminated by SIGKILL, possibly from the out-of-memory (OOM) killer\n"},
+		"kill -SEGV $$": {exitSignal(unix.SIGSEGV), "locker: sh was terminated by SIGSEGV\n"},
+		"kill -TERM $$": {exitSignal(unix.SIGTERM), ""},
+		"kill -PIPE $$": {exitSignal(unix.SIGPIPE), ""},
 		"exit 137":      {137, ""},
 	} {
 		p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c", script)
@@ -80,7 +80,7 @@ func TestKilled_Message(t *testing.T) {
 
 	p := hold(t, etcdtest.NewName())
 	p.signal(t, unix.SIGQUIT)
-	require.Equal(t, 128+3, p.status(t))
+	require.Equal(t, exitSignal(unix.SIGQUIT), p.status(t))
 	require.Equal(t, "ready\n", p.all(t), "a forwarded signal must not be reported")
 
 	p = hold(t, etcdtest.NewName())
@@ -113,7 +113,7 @@ func TestKilled_Hangs(t *testing.T) {
 
 	p.awaitOutput(t, "waiting for processes that are stuck in the kernel")
 	require.Regexp(t, `survived SIGKILL: \d+ \(sh\)`, p.output.String())
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 
 	require.NoError(t, setState("THAWED")) // the frozen processes keep the output open
 	gaveUp := `gave up on processes that are stuck in the kernel and may still complete a write: \d+ \(sh\)`
@@ -138,7 +138,7 @@ func TestStopped_AtTheStart(t *testing.T) {
 			requireNoOverlap(t, overlap)
 
 			p.signal(t, unix.SIGCONT)
-			require.Equal(t, 74, p.status(t))
+			require.Equal(t, exitLost, p.status(t))
 		})
 	}
 }
@@ -158,7 +158,7 @@ func TestKilled_SSH(t *testing.T) {
 		_, err := etcdtest.Connect(t, machines).Delete(t.Context(), name)
 		require.NoError(t, err)
 
-		require.Equal(t, 74, p.status(t))
+		require.Equal(t, exitLost, p.status(t))
 		warned := strings.Contains(p.all(t), "the remote command may still be running; use ssh -tt to prevent this")
 		require.Equal(t, flag == "-t", warned)
 	}

@@ -177,8 +177,8 @@ func TestOnce_Zone(t *testing.T) {
 			{"-once $(date +%F)", 0, ""},
 		},
 		"Asia/Tokio": {
-			{"-every 24h", 64, `TZ="Asia/Tokio"`},
-			{"-once 2024-05-01", 64, `TZ="Asia/Tokio"`},
+			{"-every 24h", exitUsage, `TZ="Asia/Tokio"`},
+			{"-once 2024-05-01", exitUsage, `TZ="Asia/Tokio"`},
 			{"-every 10m", 0, "runs\n"},
 			{"", 0, "runs\n"},
 		},
@@ -209,8 +209,8 @@ func TestOnce_Clock(t *testing.T) {
 		prints string
 	}{
 		{"2024-05-01", 0, "runs\n"},
-		{"1970-01-01", 64, "check this host's clock"},
-		{"1970-05-01T00:00Z", 64, "check this host's clock"},
+		{"1970-01-01", exitUsage, "check this host's clock"},
+		{"1970-05-01T00:00Z", exitUsage, "check this host's clock"},
 		{"2024-05-01", 0, ""},
 	} {
 		p := start(t, machines, "run", "-once", c.tick, name, "--", "echo", "runs")
@@ -277,7 +277,7 @@ func TestOnce_ForeignKey(t *testing.T) {
 		require.NoError(t, err)
 
 		p := start(t, machines, "run", "-every", "1m", name, "--", "echo", "runs")
-		require.Equal(t, 70, p.status(t))
+		require.Equal(t, exitOther, p.status(t))
 		require.Contains(t, p.all(t), name+"/.once")
 		if value != "mine" {
 			require.Contains(t, p.all(t), "to let the job run again: "+forceRelease()+name+"/.once")

@@ -56,7 +56,7 @@ func TestOutput_Full(t *testing.T) {
 
 	for _, args := range []string{"list", "get", "release -force"} {
 		p := launch(t, shell(`exec "$0" `+args+` "$1" >/dev/full`, program, name), machines)
-		require.Equal(t, 70, p.status(t), args)
+		require.Equal(t, exitOther, p.status(t), args)
 		require.Contains(t, p.all(t), "no space left on device")
 	}
 }

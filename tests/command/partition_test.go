@@ -63,7 +63,7 @@ func TestPartition(t *testing.T) {
 			case <-time.After(soon):
 				assert.Fail(t, "no other client got the lock")
 			}
-			assert.Equal(t, 74, p.status(t))
+			assert.Equal(t, exitLost, p.status(t))
 		})
 	}
 	running.Wait()
@@ -86,7 +86,7 @@ func TestPartition_Grace(t *testing.T) {
 	network.Swallow()
 
 	requireNoOverlap(t, overlap)
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 	require.Contains(t, p.all(t), "stopped in order")
 }
 

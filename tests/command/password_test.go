@@ -40,7 +40,7 @@ func TestPassword_Changed(t *testing.T) {
 	_, err = root.UserChangePassword(t.Context(), "root", "new")
 	require.NoError(t, err)
 
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 	require.Contains(t, p.all(t), "authentication failed")
 }
 
@@ -67,7 +67,7 @@ func TestPassword_TickPermissions(t *testing.T) {
 	p := asCron("run", "-try", "job", "--", "true")
 	require.Zero(t, p.status(t))
 	p = asCron("run", "-try", "-every", "24h", "job", "--", "true")
-	require.Equal(t, 77, p.status(t))
+	require.Equal(t, exitNoPermission, p.status(t))
 	require.Contains(t, p.all(t), "read job/.once: ")
 
 	root, err := clientv3.New(rootConfig(endpoints))
@@ -75,7 +75,7 @@ func TestPassword_TickPermissions(t *testing.T) {
 	defer root.Close()
 	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", read))
 	p = asCron("run", "-once", "2024-05-01", "job", "--", "echo", "runs")
-	require.Equal(t, 77, p.status(t))
+	require.Equal(t, exitNoPermission, p.status(t))
 	require.Contains(t, p.all(t),
 		"runs\nlocker: echo succeeded, but the tick may not have been recorded, so it may run again: ")
 
@@ -103,7 +103,7 @@ func TestPassword_SlowLogin(t *testing.T) {
 	login := []string{"--user", credentials, "--dial-timeout", "50ms", "--command-timeout", "250ms", "run"}
 
 	p := start(t, endpoints, append(login, "job", "--", "true")...)
-	require.Equal(t, 69, p.status(t))
+	require.Equal(t, exitUnreachable, p.status(t))
 	require.Contains(t, p.all(t),
 		"if many clients authenticate at the same time, increase --dial-timeout (currently 250ms)")
 

@@ -93,7 +93,7 @@ func TestQueue_LaterNames(t *testing.T) {
 	start(t, machines, "run", "-value", "second", name+"-a", name+"-b", name+"-c", "--", "true")
 	awaitFirstWaiter(t, name+"-b", "second")
 
-	expectStatus(t, 75, "run", "-try", name+"-a", "--", "true")
+	expectStatus(t, exitBusy, "run", "-try", name+"-a", "--", "true")
 	expectStatus(t, 0, "run", "-wait", "20", name+"-c", "--", "true")
 }
 

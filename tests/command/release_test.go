@@ -46,7 +46,7 @@ func TestRelease_Interrupted(t *testing.T) {
 	defer c.Close()
 	require.NoError(t, c.LockWait(t.Context(), name, "next", nil).Err)
 	require.Less(t, time.Since(began), 14*time.Second, "the lock stayed held by the lease of `locker release`")
-	require.Equal(t, 128+2, p.status(t))
+	require.Equal(t, exitSignal(unix.SIGINT), p.status(t))
 	require.Contains(t, p.all(t), "it was taken away")
 }
 
@@ -74,7 +74,7 @@ func TestRelease_Hangup(t *testing.T) {
 	_, err := etcd.Revoke(t.Context(), lease)
 	require.NoError(t, err)
 	p.status(t)
-	expect(t, 1, "", "get", name)
+	expect(t, exitNotFound, "", "get", name)
 }
 
 // A second Ctrl-C makes `locker release` exit immediately.
@@ -90,7 +90,7 @@ func TestRelease_InterruptedTwice(t *testing.T) {
 	p.awaitOutput(t, "press Ctrl-C again to exit now, which keeps the lock held for longer")
 
 	p.signal(t, unix.SIGINT)
-	require.Equal(t, -1, p.status(t), "the second SIGINT must kill the process")
+	require.Equal(t, diedOfSignal, p.status(t), "the second SIGINT must kill the process")
 }
 
 // Once the holder has noticed the loss, it gets one second to stop its work before the lock is
@@ -143,7 +143,7 @@ func TestRelease_Token(t *testing.T) {
 	p := hold(t, "-ttl", "3", name)
 	suggestion := func() string {
 		rejected := start(t, machines, "release", name)
-		require.Equal(t, 64, rejected.status(t))
+		require.Equal(t, exitUsage, rejected.status(t))
 		_, command, _ := strings.Cut(rejected.all(t), "-force: locker ")
 		return command
 	}
@@ -157,13 +157,13 @@ func TestRelease_Token(t *testing.T) {
 	next := hold(t, "-ttl", "3", name)
 
 	late := release(old)
-	require.Equal(t, 75, late.status(t))
+	require.Equal(t, exitBusy, late.status(t))
 	require.Contains(t, late.all(t), "was not released because its holder has changed")
 
 	forced := release(suggestion())
 	require.Zero(t, forced.status(t))
 	require.NotContains(t, forced.all(t), "SIGKILL")
-	require.Equal(t, 74, next.status(t))
+	require.Equal(t, exitLost, next.status(t))
 }
 
 // `locker release` warns if the holder keeps renewing its lease after the loss, because it may have
@@ -189,7 +189,7 @@ func TestRelease_WithoutLease(t *testing.T) {
 	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
 	require.NoError(t, err)
 
-	expectStatus(t, 75, "run", "-try", name, "--", "true")
+	expectStatus(t, exitBusy, "run", "-try", name, "--", "true")
 	list := start(t, machines, "list", name)
 	require.Zero(t, list.status(t))
 	require.Regexp(t, `(?m) LEASE  WAITING\n\S+ +by hand +\d+ +0 +0$`, list.all(t))
@@ -228,7 +228,7 @@ func TestRelease_NoOverlap(t *testing.T) {
 			expectStatus(t, 0, "release", "-force", name)
 
 			requireNoOverlap(t, overlap)
-			require.Equal(t, 74, p.status(t))
+			require.Equal(t, exitLost, p.status(t))
 		})
 	}
 }
@@ -256,7 +256,7 @@ func TestRelease_NoSpace(t *testing.T) {
 	require.Zero(t, forced.status(t))
 	require.Contains(t, forced.all(t), "it was taken away")
 	require.False(t, l.executes(), "release returns after the holder has noticed the loss")
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 	get := start(t, endpoints, "get", "job")
-	require.Equal(t, 1, get.status(t))
+	require.Equal(t, exitNotFound, get.status(t))
 }

@@ -119,7 +119,7 @@ func TestSample_Pipeline(t *testing.T) {
 
 				d.stub(t, "deploy.sh", "exit 3")
 				ends(d.start(t, sample), 3)
-				expect(t, 1, "", "get", d.name)
+				expect(t, exitNotFound, "", "get", d.name)
 
 				// The step signals the script, and then checks that the lock is still held. On a busy
 				// machine, the short wait can run out while connecting, so -try has the last word.
@@ -128,11 +128,11 @@ func TestSample_Pipeline(t *testing.T) {
 				p := d.start(t, sample)
 				ends(p, 1)
 				require.Contains(t, p.all(t), "status 75")
-				expect(t, 1, "", "get", d.name)
+				expect(t, exitNotFound, "", "get", d.name)
 
 				takeOver := "locker release -force " + d.name + " && locker acquire -ttl 1m -value next " + d.name
 				d.stub(t, "deploy.sh", takeOver)
-				ends(d.start(t, sample), 75)
+				ends(d.start(t, sample), exitBusy)
 				expect(t, 0, "is held by next", "release", "-force", d.name)
 			})
 		}
@@ -166,7 +166,7 @@ func TestSample_PipelineOutage(t *testing.T) {
 
 	for d, p := range pipelines {
 		assert.Zero(t, p.status(t), p.Args)
-		expect(t, 1, "", "get", d.name)
+		expect(t, exitNotFound, "", "get", d.name)
 	}
 }
 
@@ -182,7 +182,7 @@ func TestSample_Heartbeat(t *testing.T) {
 
 	p := d.start(t, l.script()+pageSample(t, "kill -0"))
 	p.awaitOutput(t, "ready")
-	expect(t, 75, "pipeline 7", "run", "-wait", "6s", d.name, "--", "true")
+	expect(t, exitBusy, "pipeline 7", "run", "-wait", "6s", d.name, "--", "true")
 
 	require.NoError(t, p.Process.Kill())
 	d.proceed(t)
@@ -214,7 +214,7 @@ func TestSample_HeartbeatDuringRollback(t *testing.T) {
 
 			require.Equal(t, 1, p.status(t))
 			require.NotContains(t, p.all(t), "tested")
-			expect(t, 1, "", "get", d.name)
+			expect(t, exitNotFound, "", "get", d.name)
 			l.awaitExit(t)
 		})
 	}
@@ -232,7 +232,7 @@ func TestSample_Resume(t *testing.T) {
 	hold(t, "-value", "the job", d.name)
 	d.proceed(t)
 
-	require.Equal(t, 75, p.status(t))
+	require.Equal(t, exitBusy, p.status(t))
 	expect(t, 0, "^the job\n$", "get", d.name)
 }
 

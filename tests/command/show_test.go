@@ -53,7 +53,7 @@ func TestListGetWatchRelease(t *testing.T) {
 	require.NotContains(t, list.all(t), "\x1b")
 
 	rejected := start(t, machines, "release", name)
-	require.Equal(t, 64, rejected.status(t))
+	require.Equal(t, exitUsage, rejected.status(t))
 	require.Contains(t, rejected.all(t), "with 1 waiting; to release it, rerun with -force")
 
 	forced := start(t, machines, "release", "-force", name)
@@ -63,7 +63,7 @@ func TestListGetWatchRelease(t *testing.T) {
 	require.Zero(t, next.status(t))
 
 	// The command ignores SIGTERM, and is killed as soon as the loss is noticed.
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 	l.awaitExit(t)
 	watching.awaitOutput(t, `"value":"next"`)
 	watching.signal(t, unix.SIGTERM)

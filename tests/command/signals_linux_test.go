@@ -68,7 +68,7 @@ func TestSignals_AtTheStart(t *testing.T) {
 		p := start(t, machines, "run", etcdtest.NewName(), "--", "sleep", "300")
 		awaitChildren(t, p, 1)
 		p.signal(t, unix.SIGUSR1)
-		require.Equal(t, 128+int(unix.SIGUSR1), p.status(t))
+		require.Equal(t, exitSignal(unix.SIGUSR1), p.status(t))
 	}
 }
 
@@ -81,7 +81,7 @@ func TestSignals_Waiting(t *testing.T) {
 	awaitFirstWaiter(t, name, "second")
 
 	p.signal(t, unix.SIGTERM)
-	require.Equal(t, 128+15, p.status(t))
+	require.Equal(t, exitSignal(unix.SIGTERM), p.status(t))
 	require.Empty(t, p.all(t))
 	awaitList(t, name, `"waiters":[]`)
 }
@@ -127,19 +127,19 @@ func TestTerminal_AbortsScript(t *testing.T) {
 		p, write := onTerminal(t, script, program, name)
 		p.awaitOutput(t, ready)
 		write(ctrlC)
-		require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
+		require.Equal(t, diedOfSignal, p.status(t), "the shell must be killed by the signal")
 		require.NotContains(t, p.all(t), "next step")
 	}
 
 	p, write := onTerminal(t, `"$0" acquire -ttl 1h "$1"; echo "next step"`, program, busy)
 	p.awaitOutput(t, "held by first")
 	write(ctrlC)
-	require.Equal(t, -1, p.status(t), "the shell must be killed by the signal")
+	require.Equal(t, diedOfSignal, p.status(t), "the shell must be killed by the signal")
 	require.NotContains(t, p.all(t), "next step")
 
 	p = hold(t, etcdtest.NewName())
 	p.signal(t, unix.SIGINT)
-	require.Equal(t, 128+2, p.status(t))
+	require.Equal(t, exitSignal(unix.SIGINT), p.status(t))
 }
 
 // A command that exits with status 130 on its own doesn't abort the script, because no one pressed
@@ -163,7 +163,7 @@ func TestTerminal_Unresponsive(t *testing.T) {
 	network.Swallow()
 	pressed := time.Now()
 	write(ctrlC)
-	require.Equal(t, -1, p.status(t))
+	require.Equal(t, diedOfSignal, p.status(t))
 	require.Less(t, time.Since(pressed), 5*time.Second)
 }
 

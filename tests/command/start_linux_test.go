@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
@@ -107,7 +108,7 @@ func TestStart_NoProc(t *testing.T) {
 
 	script := `mount -t tmpfs none /proc; exec "$0" run "$1" -- sh -c 'sleep 300 & echo runs; kill -KILL $$'`
 	p := launch(t, unshare(namespaces, "sh", "-c", script, program, etcdtest.NewName()), machines)
-	require.Equal(t, 128+9, p.status(t))
+	require.Equal(t, exitSignal(unix.SIGKILL), p.status(t))
 	require.Contains(t, p.all(t), "runs\n")
 }
 
@@ -137,12 +138,12 @@ func TestStart_NotExecutable(t *testing.T) {
 		status  int
 		message string
 	}{
-		executable(t, "#!/no/such/interpreter -x\n"): {127, "bad interpreter: /no/such/interpreter: "},
-		executable(t, "#!/bin/sh\r\necho hi\r\n"):    {127, `bad interpreter: "/bin/sh\r": script has Windows (CRLF) line endings`},
-		executable(t, "#!/etc/passwd\n"):             {126, "/etc/passwd"},
-		"/etc/passwd":                                {126, "/etc/passwd"},
-		"/etc":                                       {126, "/etc"},
-		"cat x | less":                               {127, "to run a shell command line, use sh -c"},
+		executable(t, "#!/no/such/interpreter -x\n"): {exitNoCommand, "bad interpreter: /no/such/interpreter: "},
+		executable(t, "#!/bin/sh\r\necho hi\r\n"):    {exitNoCommand, `bad interpreter: "/bin/sh\r": script has Windows (CRLF) line endings`},
+		executable(t, "#!/etc/passwd\n"):             {exitNotRun, "/etc/passwd"},
+		"/etc/passwd":                                {exitNotRun, "/etc/passwd"},
+		"/etc":                                       {exitNotRun, "/etc"},
+		"cat x | less":                               {exitNoCommand, "to run a shell command line, use sh -c"},
 	} {
 		p := start(t, machines, "run", name, "--", command)
 		require.Equal(t, want.status, p.status(t), command)

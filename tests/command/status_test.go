@@ -8,9 +8,33 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
+
+// The documented exit statuses. Scripts depend on these numbers, so the tests have their own copy.
+const (
+	exitNotFound     = 1
+	exitUsage        = 64
+	exitUnreachable  = 69
+	exitOther        = 70
+	exitLost         = 74
+	exitBusy         = 75
+	exitNoPermission = 77
+	exitNotRun       = 126
+	exitNoCommand    = 127
+
+	// `locker check` follows the Nagios plugin convention.
+	checkCritical = 2
+	checkUnknown  = 3
+)
+
+// diedOfSignal is what [process.status] returns if a signal killed the process itself.
+const diedOfSignal = -1
+
+// exitSignal returns the exit status that reports a signal, as a shell does.
+func exitSignal(s unix.Signal) int { return 128 + int(s) }
 
 // Every outcome has the expected exit status and message.
 func TestStatus(t *testing.T) {
@@ -30,37 +54,37 @@ func TestStatus(t *testing.T) {
 	}{
 		"success":            {machines, "run NAME -- true", 0, ""},
 		"command fails":      {machines, "run NAME -- sh -c 'exit 37'", 37, ""},
-		"killed":             {machines, "run NAME -- sh -c 'kill -KILL $$'", 128 + 9, ""},
-		"tried":              {machines, "run -try " + busy + " -- true", 75, "held by the holder"},
-		"waited":             {machines, "run -wait 5s " + busy + " -- true", 75, `held by "the holder"`},
-		"one of two":         {machines, "run -try NAME " + busy + " -- true", 75, "held by the holder"},
-		"not found":          {machines, "run NAME -- no-such-command", 127, "no-such-command"},
-		"not executable":     {machines, "run NAME -- /dev/null", 126, "/dev/null"},
-		"unreachable":        {nowhere, "--command-timeout 1s run NAME -- true", 69, "is not responding at http://" + closed},
-		"timeout":            {nowhere, "--command-timeout 1h run -wait 100ms NAME -- true", 69, "is not responding"},
-		"user, timeout":      {nowhere, "--user a:b --dial-timeout 1h --command-timeout 1h run -wait 100ms NAME -- true", 69, "is not responding"},
-		"a web server":       {[]string{web.URL}, "--command-timeout 1s run NAME -- true", 69, "found a web server instead of etcd at " + web.URL},
-		"refused":            {nowhere, "run -wait 3s NAME -- true", 69, "connection refused"},
-		"user, port closed":  {nowhere, "--user a:b run -wait 3s NAME -- true", 69, "connection refused"},
-		"user, dial timeout": {nowhere, "--user a:b --dial-timeout 1s run -wait 3s NAME -- true", 69, "is not responding at http://" + closed + ": dial tcp " + closed + ": connect: connection refused"},
-		"no command":         {machines, "run NAME", 64, "expected NAME... -- COMMAND"},
+		"killed":             {machines, "run NAME -- sh -c 'kill -KILL $$'", exitSignal(unix.SIGKILL), ""},
+		"tried":              {machines, "run -try " + busy + " -- true", exitBusy, "held by the holder"},
+		"waited":             {machines, "run -wait 5s " + busy + " -- true", exitBusy, `held by "the holder"`},
+		"one of two":         {machines, "run -try NAME " + busy + " -- true", exitBusy, "held by the holder"},
+		"not found":          {machines, "run NAME -- no-such-command", exitNoCommand, "no-such-command"},
+		"not executable":     {machines, "run NAME -- /dev/null", exitNotRun, "/dev/null"},
+		"unreachable":        {nowhere, "--command-timeout 1s run NAME -- true", exitUnreachable, "is not responding at http://" + closed},
+		"timeout":            {nowhere, "--command-timeout 1h run -wait 100ms NAME -- true", exitUnreachable, "is not responding"},
+		"user, timeout":      {nowhere, "--user a:b --dial-timeout 1h --command-timeout 1h run -wait 100ms NAME -- true", exitUnreachable, "is not responding"},
+		"a web server":       {[]string{web.URL}, "--command-timeout 1s run NAME -- true", exitUnreachable, "found a web server instead of etcd at " + web.URL},
+		"refused":            {nowhere, "run -wait 3s NAME -- true", exitUnreachable, "connection refused"},
+		"user, port closed":  {nowhere, "--user a:b run -wait 3s NAME -- true", exitUnreachable, "connection refused"},
+		"user, dial timeout": {nowhere, "--user a:b --dial-timeout 1s run -wait 3s NAME -- true", exitUnreachable, "is not responding at http://" + closed + ": dial tcp " + closed + ": connect: connection refused"},
+		"no command":         {machines, "run NAME", exitUsage, "expected NAME... -- COMMAND"},
 		// Flock's syntax.
-		"no dashes":          {machines, "run NAME backup --all", 64, "expected NAME... -- COMMAND"},
-		"no name":            {machines, "run -- true", 64, "missing lock name or command"},
-		"empty name":         {machines, "run $UNSET -- echo hello -- true", 64, "missing lock name or command"},
-		"flag after name":    {machines, "run NAME -try -- true", 64, "flag -try must come before"},
-		"unknown flag":       {machines, "run -frob NAME -- true", 64, "frob"},
-		"unknown command":    {machines, "frob", 64, "frob"},
-		"nothing":            {machines, "", 64, "SYNOPSIS"},
-		"try and wait":       {machines, "run -try -wait 1s NAME -- true", 64, "mutually exclusive"},
-		"grace":              {machines, "run -grace 7s NAME -- true", 64, "at most"},
-		"ttl":                {machines, "run -ttl 1500ms NAME -- true", 64, "whole number of seconds"},
-		"name given twice":   {machines, "run NAME NAME -- true", 64, "duplicate lock name"},
-		"invalid name":       {machines, "run NAME/.waiting/x -- true", 64, "invalid lock name"},
-		"no certificate":     {machines, "--cacert /nonexistent list", 64, "/nonexistent"},
-		"no password":        {machines, "--user somebody list", 64, "password"},
-		"free lock":          {machines, "get NAME", 1, "not found"},
-		"nothing to release": {machines, "release -force NAME", 1, "is free"},
+		"no dashes":          {machines, "run NAME backup --all", exitUsage, "expected NAME... -- COMMAND"},
+		"no name":            {machines, "run -- true", exitUsage, "missing lock name or command"},
+		"empty name":         {machines, "run $UNSET -- echo hello -- true", exitUsage, "missing lock name or command"},
+		"flag after name":    {machines, "run NAME -try -- true", exitUsage, "flag -try must come before"},
+		"unknown flag":       {machines, "run -frob NAME -- true", exitUsage, "frob"},
+		"unknown command":    {machines, "frob", exitUsage, "frob"},
+		"nothing":            {machines, "", exitUsage, "SYNOPSIS"},
+		"try and wait":       {machines, "run -try -wait 1s NAME -- true", exitUsage, "mutually exclusive"},
+		"grace":              {machines, "run -grace 7s NAME -- true", exitUsage, "at most"},
+		"ttl":                {machines, "run -ttl 1500ms NAME -- true", exitUsage, "whole number of seconds"},
+		"name given twice":   {machines, "run NAME NAME -- true", exitUsage, "duplicate lock name"},
+		"invalid name":       {machines, "run NAME/.waiting/x -- true", exitUsage, "invalid lock name"},
+		"no certificate":     {machines, "--cacert /nonexistent list", exitUsage, "/nonexistent"},
+		"no password":        {machines, "--user somebody list", exitUsage, "password"},
+		"free lock":          {machines, "get NAME", exitNotFound, "not found"},
+		"nothing to release": {machines, "release -force NAME", exitNotFound, "is free"},
 		"help":               {nil, "help", 0, "EXIT STATUS"},
 		"help run":           {nil, "run -h", 0, "LOCKER_TOKEN"},
 	} {

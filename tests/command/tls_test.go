@@ -29,7 +29,7 @@ func TestTLS_Renewed(t *testing.T) {
 	network.Heal()
 
 	l.awaitExit(t)
-	require.Equal(t, 74, p.status(t))
+	require.Equal(t, exitLost, p.status(t))
 }
 
 // Certificates may come from pipes, even if the run has to connect more than once.

@@ -23,7 +23,7 @@ func TestTop(t *testing.T) {
 	}{
 		"q":       {typed: "q"},
 		"Ctrl-C":  {typed: ctrlC},
-		"SIGTERM": {signal: unix.SIGTERM, status: 128 + 15},
+		"SIGTERM": {signal: unix.SIGTERM, status: exitSignal(unix.SIGTERM)},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -65,6 +65,6 @@ func TestTop(t *testing.T) {
 	}
 
 	p := start(t, machines, "top")
-	require.Equal(t, 64, p.status(t))
+	require.Equal(t, exitUsage, p.status(t))
 	require.Contains(t, p.all(t), "requires a terminal")
 }
