@@ -132,14 +132,14 @@ func TestFinished_Tick(t *testing.T) {
 func TestFinished_Guarded(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
-		fault  func(*process) error
+		fault  func(*testing.T, *process) error
 		status int
 	}{
-		"terminated":      {func(p *process) error { return p.Process.Signal(unix.SIGTERM) }, exitSignal(unix.SIGTERM)},
-		"killed":          {func(p *process) error { return p.Process.Kill() }, diedOfSignal},
-		"stopped":         {func(p *process) error { return p.Process.Signal(unix.SIGSTOP) }, exitLost},
-		"without a guard": {func(p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, exitOther},
-		"partitioned": {func(p *process) error {
+		"terminated":      {func(_ *testing.T, p *process) error { return p.Process.Signal(unix.SIGTERM) }, exitSignal(unix.SIGTERM)},
+		"killed":          {func(_ *testing.T, p *process) error { return p.Process.Kill() }, diedOfSignal},
+		"stopped":         {func(_ *testing.T, p *process) error { return p.Process.Signal(unix.SIGSTOP) }, exitLost},
+		"without a guard": {func(t *testing.T, p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, exitOther},
+		"partitioned": {func(_ *testing.T, p *process) error {
 			p.network.Swallow()
 			return nil
 		}, exitLost},
@@ -159,7 +159,7 @@ func TestFinished_Guarded(t *testing.T) {
 			})
 			overlap := rival(t, name, l)
 
-			require.NoError(t, c.fault(p))
+			require.NoError(t, c.fault(t, p))
 			requireNoOverlap(t, overlap)
 
 			if what == "stopped" {
