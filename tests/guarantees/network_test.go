@@ -54,12 +54,13 @@ func TestOutage(t *testing.T) {
 			fail()
 			first := map[string]chan time.Time{}
 			for kind, c := range clients {
-				first[kind] = make(chan time.Time, 1)
+				acquired := make(chan time.Time, 1)
+				first[kind] = acquired
 				go func() {
 					name := etcdtest.NewName()
 					for !c.Lock(name, "value", nil).Held() {
 					}
-					first[kind] <- time.Now()
+					acquired <- time.Now()
 				}()
 			}
 
