@@ -22,12 +22,12 @@ func TestDescendants(t *testing.T) {
 		"a daemon":                      "(setsid sleep 300 &); sleep 300",
 		"a daemon that ignores SIGTERM": "(setsid sh -c 'trap \"\" TERM; while :; do sleep 0.05; done' &); sleep 300",
 	} {
-		for what, fault := range map[string]func(*testing.T, *process){
-			"terminated":      func(t *testing.T, p *process) { p.signal(t, unix.SIGTERM) },
-			"killed":          func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) },
-			"stopped":         func(t *testing.T, p *process) { p.signal(t, unix.SIGSTOP) },
-			"without a guard": func(t *testing.T, p *process) { require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL)) },
-			"partitioned":     func(t *testing.T, p *process) { p.network.Swallow() },
+		for what, fault := range map[string]runFault{
+			"terminated":      terminateRun,
+			"killed":          killRun,
+			"stopped":         stopRun,
+			"without a guard": killGuard,
+			"partitioned":     partitionRun,
 		} {
 			t.Run(how+", "+what, func(t *testing.T) {
 				t.Parallel()

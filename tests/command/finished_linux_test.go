@@ -132,17 +132,14 @@ func TestFinished_Tick(t *testing.T) {
 func TestFinished_Guarded(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
-		fault  func(*testing.T, *process) error
+		fault  runFault
 		status int
 	}{
-		"terminated":      {func(_ *testing.T, p *process) error { return p.Process.Signal(unix.SIGTERM) }, exitSignal(unix.SIGTERM)},
-		"killed":          {func(_ *testing.T, p *process) error { return p.Process.Kill() }, diedOfSignal},
-		"stopped":         {func(_ *testing.T, p *process) error { return p.Process.Signal(unix.SIGSTOP) }, exitLost},
-		"without a guard": {func(t *testing.T, p *process) error { return unix.Kill(guardOf(t, p), unix.SIGKILL) }, exitOther},
-		"partitioned": {func(_ *testing.T, p *process) error {
-			p.network.Swallow()
-			return nil
-		}, exitLost},
+		"terminated":      {terminateRun, exitSignal(unix.SIGTERM)},
+		"killed":          {killRun, diedOfSignal},
+		"stopped":         {stopRun, exitLost},
+		"without a guard": {killGuard, exitOther},
+		"partitioned":     {partitionRun, exitLost},
 	} {
 		t.Run(what, func(t *testing.T) {
 			t.Parallel()
@@ -159,7 +156,7 @@ func TestFinished_Guarded(t *testing.T) {
 			})
 			overlap := rival(t, name, l)
 
-			require.NoError(t, c.fault(t, p))
+			c.fault(t, p)
 			requireNoOverlap(t, overlap)
 
 			if what == "stopped" {

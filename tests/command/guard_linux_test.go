@@ -56,7 +56,7 @@ func TestGuard_SparesOthers(t *testing.T) {
 	p := launch(t, shell(script, program, etcdtest.NewName()), machines)
 	l.awaitStart(t)
 
-	require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
+	killGuard(t, p)
 	require.Equal(t, exitOther, p.status(t))
 	require.True(t, l.executes())
 

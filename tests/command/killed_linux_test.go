@@ -19,12 +19,10 @@ func TestKilled(t *testing.T) {
 	t.Parallel()
 	for what, c := range map[string]struct {
 		command func(*life) string
-		fault   func(*testing.T, *process)
+		fault   runFault
 	}{
-		"killed": {stubborn, func(t *testing.T, p *process) { require.NoError(t, p.Process.Kill()) }},
-		"stopped": {stubborn, func(t *testing.T, p *process) {
-			p.signal(t, unix.SIGSTOP)
-		}},
+		"killed":  {stubborn, killRun},
+		"stopped": {stubborn, stopRun},
 		// Only the kernel is left to kill the command.
 		"killed, with a hung guard": {
 			func(l *life) string { return l.script() + "exec sleep 300" },
@@ -37,7 +35,7 @@ func TestKilled(t *testing.T) {
 		},
 		// Here `locker run` has to kill the command itself.
 		"partitioned, with a dead guard": {stubborn, func(t *testing.T, p *process) {
-			require.NoError(t, unix.Kill(guardOf(t, p), unix.SIGKILL))
+			killGuard(t, p)
 			p.network.Swallow()
 		}},
 	} {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
@@ -75,4 +76,18 @@ func withArgument(t *testing.T, text string) (pids []int) {
 		}
 	}
 	return pids
+}
+
+// A runFault is something that goes wrong with `locker run` while it holds a lock.
+type runFault func(*testing.T, *process)
+
+func terminateRun(t *testing.T, p *process) { p.signal(t, unix.SIGTERM) }
+func killRun(t *testing.T, p *process)      { p.signal(t, unix.SIGKILL) }
+func stopRun(t *testing.T, p *process)      { p.signal(t, unix.SIGSTOP) }
+func partitionRun(_ *testing.T, p *process) { p.network.Swallow() }
+
+func killGuard(t *testing.T, p *process) {
+	t.Helper()
+	guard := guardOf(t, p)
+	require.NoError(t, unix.Kill(guard, unix.SIGKILL))
 }
