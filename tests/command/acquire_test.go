@@ -86,7 +86,8 @@ func TestAcquire_Usage(t *testing.T) {
 		"-ttl 2 -try -wait 1m a":      "-ttl 2 is in seconds",
 		"-ttl 1h NAME/.waiting/entry": "reserved",
 	} {
-		expect(t, exitUsage, message, append([]string{"acquire"}, replace(strings.Fields(args), "NAME", name)...)...)
+		argv := replace(strings.Fields("acquire "+args), "NAME", name)
+		expect(t, exitUsage, message, argv...)
 	}
 	expect(t, 0, "^$", "list", "-json", name)
 }

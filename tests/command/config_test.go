@@ -53,7 +53,8 @@ func TestConfig_WrongVariable(t *testing.T) {
 		"list --command-timeout 5s NAME": 0,
 		"--command-timeout 5s list NAME": 0,
 	} {
-		cmd := exec.Command(program, strings.Fields(strings.ReplaceAll(args, "NAME", etcdtest.NewName()))...)
+		argv := replace(strings.Fields(args), "NAME", etcdtest.NewName())
+		cmd := exec.Command(program, argv...)
 		cmd.Env = []string{"ETCDCTL_COMMAND_TIMEOUT=soon"}
 
 		p := launch(t, cmd, machines)

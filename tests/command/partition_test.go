@@ -96,7 +96,8 @@ func TestPartition_Short(t *testing.T) {
 	network := etcdtest.NewNetwork(t, machines)
 	l := newLife(t)
 	name := etcdtest.NewName()
-	p := start(t, network.Endpoints(), "run", "-ttl", "15s", name, "--", "sh", "-c", l.script()+"sleep 10; echo undisturbed")
+	script := l.script() + "sleep 10; echo undisturbed"
+	p := start(t, network.Endpoints(), "run", "-ttl", "15s", name, "--", "sh", "-c", script)
 	l.awaitStart(t)
 
 	network.Swallow()

@@ -121,8 +121,9 @@ func TestSample_Pipeline(t *testing.T) {
 				ends(d.start(t, sample), 3)
 				expect(t, exitNotFound, "", "get", d.name)
 
-				// The step signals the script, and then checks that the lock is still held. On a busy
-				// machine, the short wait can run out while connecting, so -try has the last word.
+				// The step signals the script, and then checks that the lock is still held. On a
+				// busy machine, the short wait can run out while connecting, so -try has the last
+				// word.
 				d.stub(t, "deploy.sh", "kill $PPID; locker run -wait 0.5 "+d.name+" -- true || "+
 					"locker run -try "+d.name+" -- true; echo status $?")
 				p := d.start(t, sample)

@@ -55,12 +55,14 @@ func TestReleasedTests(t *testing.T) {
 			program := filepath.Join(t.TempDir(), "released.test")
 			overlayFile := overlay(t, c.commit, c.files)
 
-			// The earlier test helpers find the repository with runtime.Caller, which -trimpath breaks.
+			// The earlier test helpers find the repository with runtime.Caller, which -trimpath
+			// breaks.
 			compile := exec.CommandContext(t.Context(), "go", "test", "-C", dir, "-trimpath=false", "-vet=off",
 				"-overlay", overlayFile, "-c", "-o", program, c.pkg)
 			run(t, compile)
 
-			// The earlier tests use fixed keys and leave some behind, so each package gets a new cluster.
+			// The earlier tests use fixed keys and leave some behind, so each package gets a new
+			// cluster.
 			cluster := etcdtest.New(t, etcdtest.Options{})
 			cmd := exec.CommandContext(t.Context(), program, "-test.v", "-test.timeout=5m", "-test.skip="+skipPattern())
 			cmd.Dir = dir

@@ -78,7 +78,8 @@ func TestHolderPartitioned(t *testing.T) {
 				reported := etcdtest.Receive(t, loss)
 				heldLead := acquired.Sub(reported.Deadline)
 				doneLead := acquired.Sub(reported.Told)
-				t.Logf("Held was false %v before the next acquisition, and Done was closed %v before it", heldLead, doneLead)
+				t.Logf("Held was false %v before the next acquisition, and Done was closed %v before it",
+					heldLead, doneLead)
 				require.Greater(t, heldLead, minLead)
 				require.Greater(t, doneLead, minLead-late())
 				require.ErrorIs(t, held.Unlock(), locker.ErrLost)

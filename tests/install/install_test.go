@@ -47,7 +47,8 @@ func TestRelease(t *testing.T) {
 
 	t.Setenv("GOBIN", dir)
 	run(t, t.TempDir(), "go", "install", library+"/cmd/locker@"+path.Base(tags[0]))
-	printed = run(t, dir, "./locker", "--endpoints="+strings.Join(endpoints, ","), "run", "orders/7", "--", "echo", "locked")
+	endpointsFlag := "--endpoints=" + strings.Join(endpoints, ",")
+	printed = run(t, dir, "./locker", endpointsFlag, "run", "orders/7", "--", "echo", "locked")
 	require.Equal(t, "locked", printed)
 }
 
