@@ -23,8 +23,8 @@ import (
 // errors apply only once the simulation has settled; see [simulation.settled]. Faults that continue
 // in the calm extend the time limits by the [simulation.slack].
 //
-// Every rule, and every other method that reads or updates the model, requires mu to be held,
-// unless its comment says that it locks mu.
+// In model*_test.go and rules_*_test.go, a method that reads or updates the model requires mu to be
+// held, unless its comment says that it locks mu.
 type model struct {
 	mu sync.Mutex // guards the fields below, the history, and every lockState, version and hold
 

@@ -86,7 +86,8 @@ func (u *user) checkDetachedToken(h *hold, token int64) *version {
 }
 
 // checkDetachInventsNoLoss checks that Detach returns ErrLost only if the lock was lost, or a
-// backup has been restored since it was acquired.
+// backup has been restored since it was acquired. Until the simulation has settled, Detach may also
+// do so with the key unchanged.
 func (u *user) checkDetachInventsNoLoss(h *hold, wasHeld bool, err error) {
 	if !wasHeld || u.restoredSince(h.began) {
 		return

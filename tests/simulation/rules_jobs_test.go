@@ -38,6 +38,8 @@ func (s *jobs) checkNotRepeated(j *job, run *jobRun) {
 		return
 	}
 
+	// A replica trusts a record from the future for only one tick, so that a fast clock can't stop
+	// the job; see "Clock skew" in docs/limits.md.
 	skewedSchedule := j == &s.scheduled && s.skewSpansTicks()
 	if skewedSchedule || s.deletionMayBeUnnoticed() {
 		return

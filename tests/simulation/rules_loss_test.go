@@ -78,7 +78,8 @@ func (u *user) checkHeldExpires(h *hold, r locker.Report) (ok bool) {
 
 // checkLossNoticed checks that a holder finds out within a third of the TTL when an external writer
 // deletes or overwrites its key. One that has already held the lock for that long must find out
-// immediately. Both limits are extended by [grace] and the slack, and the storm doesn't count.
+// immediately, because its client watches the key by then. Both limits are extended by [grace] and
+// the slack, and the storm doesn't count.
 func (s *simulation) checkLossNoticed(l *lockState) {
 	for _, h := range l.holds {
 		if h.exists() {

@@ -12,6 +12,9 @@ import (
 
 // checkOwnKeys checks that a client never steals another client's lock or queue position, even if
 // its request reaches etcd late: a transaction may delete or replace only the client's own keys.
+// It may also delete the queue entry of the waiter that it hands the lock to, and change a detached
+// lock for which it has called Release.
+//
 // The network calls it for every transaction. It locks s.mu.
 func (s *simulation) checkOwnKeys(client string, received time.Time, resp *pb.TxnResponse) {
 	s.mu.Lock()

@@ -39,8 +39,8 @@ func (s *simulation) checkFree(l *lockState, limit time.Duration) {
 
 	if isSlot(l.name) {
 		twoTurns := 2*limit + s.slack()
-		withinTwoTurns := !freeAndAwaitedFor(twoTurns) || s.exemptAsBlocked(l, twoTurns)
-		if s.exempt(slotsInTurn, withinTwoTurns) {
+		mayAwaitTurn := !freeAndAwaitedFor(twoTurns) || s.exemptAsBlocked(l, twoTurns)
+		if s.exempt(slotsInTurn, mayAwaitTurn) {
 			return
 		}
 	}

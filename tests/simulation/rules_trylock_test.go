@@ -11,7 +11,7 @@ import (
 )
 
 // A try-lock is rejected if it fails without an error, which claims that the lock is already held.
-// The rules in this file skip a call during which a backup was restored.
+// Any rejection is accepted if a backup was restored during the try-lock.
 
 // maxSilence is how long a client may reject try-locks after it last heard from etcd.
 const maxSilence = timeout + grace
