@@ -41,7 +41,7 @@ var (
 	closedReader = newExemption("closed reader",
 		"a reader that Close ends leaves the key to Close; see TestRWLock_CloseEndsLastReader")
 	restoredOwnKey = newExemption("restored own key",
-		"a holder can't tell an older key of its client, which a restore brought back, from its own")
+		"the backup has a key with the holder's token and lease, so the lock is still held")
 	unseenElection = newExemption("unseen election",
 		"a deposed etcd leader acknowledges keepalives to no effect, and no client can tell while its successor is frozen")
 	resentRelease = newExemption("resent release",

@@ -26,6 +26,11 @@ func (s *simulation) mayFail(err error) bool {
 	return s.exempt(overloaded, timedOutOnOverload)
 }
 
+// interruptedByClose reports whether err says that the client is closed, and that is true.
+func (u *user) interruptedByClose(err error) bool {
+	return errors.Is(err, locker.ErrClosed) && !u.client.open()
+}
+
 // A failure is an acquisition that returned an error.
 type failure struct {
 	names     []string // the keys that the call could have acquired
@@ -62,8 +67,8 @@ func (u *user) checkFailure(began time.Time, err error, names ...string) {
 	}
 	u.note("client %s fails to acquire %s after waiting %v: %v", u.client.name, f.locks(), f.waited, err)
 
-	if errors.Is(err, locker.ErrClosed) {
-		return // Close interrupts every call
+	if u.interruptedByClose(err) {
+		return
 	}
 	explained := u.checkFailureExplained(f)
 	if explained {
@@ -160,8 +165,7 @@ func (c *client) attemptTime(n int) time.Duration {
 // context is done or its client is closed.
 func (u *user) checkError(c *call, name string, err error) {
 	canceled := c.canceled && isContextErr(err)
-	closed := !u.client.open() && errors.Is(err, locker.ErrClosed)
-	if err == nil || canceled || closed {
+	if err == nil || canceled || u.interruptedByClose(err) {
 		return
 	}
 
@@ -174,7 +178,7 @@ func (u *user) checkError(c *call, name string, err error) {
 // checkObserverError checks that while etcd is responding, Get, Holders, Watch and Follow fail only
 // because the client is closed. verb is "read" or "watch".
 func (u *user) checkObserverError(verb, name string, err error) {
-	if err == nil || errors.Is(err, locker.ErrClosed) {
+	if err == nil || u.interruptedByClose(err) {
 		return
 	}
 

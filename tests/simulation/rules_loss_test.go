@@ -114,8 +114,9 @@ func (s *simulation) checkRestored() {
 				continue
 			}
 
-			clientOwnsKey := s.ownerOf(l.current) == h.client
-			if s.exempt(restoredOwnKey, clientOwnsKey) {
+			v := l.current
+			keyIsBack := v != nil && v.revision == h.revision && v.lease == h.lease
+			if s.exempt(restoredOwnKey, keyIsBack) {
 				continue
 			}
 			s.broken("client %s still believes that it holds %s, which it acquired before the backup was restored",

@@ -102,7 +102,7 @@ func (u *user) checkFollowChange(f *follower, h locker.Holder) {
 // checkFollowFree checks that Follow reports a free lock only if the lock has been free since the
 // holder that it last reported.
 func (u *user) checkFollowFree(f *follower) {
-	deletedSince := slices.ContainsFunc(f.lock.versions, func(v *version) bool {
+	deletedSince := f.token > 0 && slices.ContainsFunc(f.lock.versions, func(v *version) bool {
 		deleted := !v.exists() && v.next == nil
 		return deleted && v.revision >= f.token
 	})

@@ -9,9 +9,6 @@ import (
 	"github.com/PumpkinSeed/locker"
 )
 
-// resendLatency is the one-way latency from which a client may resend a release without any fault.
-const resendLatency = 10 * time.Millisecond
-
 // An unlockCall is a call to Unlock that has returned.
 type unlockCall struct {
 	began   time.Time
@@ -55,7 +52,7 @@ func (u *user) checkUnlockReportsLoss(h *hold, c unlockCall) {
 		return
 	}
 
-	mayHaveResent := u.gentle || u.lagging || u.client.latency >= resendLatency
+	mayHaveResent := u.gentle || u.lagging
 	if u.exempt(resentRelease, mayHaveResent) {
 		return
 	}
@@ -63,8 +60,8 @@ func (u *user) checkUnlockReportsLoss(h *hold, c unlockCall) {
 	u.broken("client %s released %s without an error after an operator took it away", u.client.name, h.lock.name)
 }
 
-// checkUnlockInventsNoLoss checks that Unlock doesn't return ErrLost for a lock that it has itself
-// released. It applies once the simulation has settled.
+// checkUnlockInventsNoLoss checks that Unlock doesn't return ErrLost for a lock that was still
+// held. It applies once the simulation has settled.
 func (u *user) checkUnlockInventsNoLoss(h *hold, c unlockCall) {
 	discoveredLoss := c.wasHeld && errors.Is(c.err, locker.ErrLost)
 	if !discoveredLoss || !u.settled() {
@@ -72,7 +69,7 @@ func (u *user) checkUnlockInventsNoLoss(h *hold, c unlockCall) {
 	}
 
 	removedByCall := h.ended.After(c.began) && !h.lock.takenAway(c.began)
-	if removedByCall {
+	if removedByCall || h.exists() {
 		u.broken("client %s released %s, but got the error %v", u.client.name, h.lock.name, c.err)
 	}
 }

@@ -67,4 +67,8 @@ func (s *jobs) checkBalanced(counts map[string]int, sealed int) {
 				replica, n, partitions, s.replicas)
 		}
 	}
+
+	if idle := s.replicas - len(counts); idle > 0 && minShare > 0 {
+		s.broken("unbalanced: %d of %d replicas work on no partition", idle, s.replicas)
+	}
 }
