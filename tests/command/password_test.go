@@ -73,7 +73,7 @@ func TestPassword_TickPermissions(t *testing.T) {
 	root, err := clientv3.New(rootConfig(endpoints))
 	require.NoError(t, err)
 	defer root.Close()
-	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", read))
+	must(root.RoleGrantPermission(ctx, "jobs", "job/.once", "", readOnly))
 	p = asCron("run", "-once", "2024-05-01", "job", "--", "echo", "runs")
 	require.Equal(t, exitNoPermission, p.status(t))
 	require.Contains(t, p.all(t),

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	read      = clientv3.PermissionType(clientv3.PermRead)
+	readOnly  = clientv3.PermissionType(clientv3.PermRead)
 	readWrite = clientv3.PermissionType(clientv3.PermReadWrite)
 )
 
@@ -34,14 +34,14 @@ func TestPermissions(t *testing.T) {
 		{"run -s a -- echo ran", readWrite, "a/.rw/*", "ran"},
 		{"run -x a -- echo ran", readWrite, "a/.rw/*", "ran"},
 		{"run -every 1h jobs/a -- echo ran", readWrite, "jobs/a jobs/a/.waiting/* jobs/a/.once*", "ran"},
-		{"check jobs/a", read, "jobs/a/.once*", "OK"},
-		{"check jobs/", read, "jobs/*", "OK"},
+		{"check jobs/a", readOnly, "jobs/a/.once*", "OK"},
+		{"check jobs/", readOnly, "jobs/*", "OK"},
 		{"release -force jobs/a/.once", readWrite, "jobs/a/.once*", "deleted"},
 		{"run -every 1h jobs/b -- echo ran", readWrite, "jobs/b jobs/b/.waiting/* jobs/b/.once", "ran"},
 		{"release -force jobs/b/.once", readWrite, "jobs/b/.once jobs/b/.once/.waiting/*", "deleted"},
-		{"get locks/a", read, "locks/a", "the holder"},
-		{"watch locks/a", read, "locks/a", "the holder"},
-		{"list -clients locks/", read, "locks/*", "the holder"},
+		{"get locks/a", readOnly, "locks/a", "the holder"},
+		{"watch locks/a", readOnly, "locks/a", "the holder"},
+		{"list -clients locks/", readOnly, "locks/*", "the holder"},
 		{"release -force locks/a", readWrite, "locks/a locks/a/.waiting/*", "the holder"},
 	}
 

@@ -21,6 +21,7 @@ func awaitList(t *testing.T, name, text string) {
 }
 
 // awaitFirstWaiter blocks until the waiter with the given value is at the head of a lock's queue.
+// It considers every lock whose name starts with name.
 func awaitFirstWaiter(t *testing.T, name, value string) {
 	t.Helper()
 	awaitList(t, name, `"waiters":[{"value":"`+value+`"`)

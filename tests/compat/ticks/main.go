@@ -47,7 +47,7 @@ func run(endpoints []string) error {
 	return work(ctx, client, os.Args[2], os.Args[3], func(tick time.Time) error {
 		runs++
 		if runs == 1 {
-			return errors.Join(errFirst, note(tick, false /* failed */))
+			return errors.Join(errFirst, note(tick, false /* succeeded */))
 		}
 		if runs > wanted {
 			end()
