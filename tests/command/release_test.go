@@ -115,8 +115,8 @@ func TestRelease_Ending(t *testing.T) {
 			require.NoError(t, holder.Lock(name, "holder", nil).Err)
 			require.NoError(t, holder.Lock(name+"/other", "holder", nil).Err) // keeps the lease alive
 
+			held := time.Now() // when the holder was last seen to have the lock
 			p := start(t, machines, "release", "-force", name)
-			var held time.Time // when the holder was last seen to have the lock
 			etcdtest.EventuallyWithin(t, soon, "the lock is free", func() bool {
 				now := time.Now()
 				resp, err := etcd.Get(t.Context(), name)
