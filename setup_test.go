@@ -118,8 +118,8 @@ func simulate(t *testing.T, test func(t *testing.T, server *lockertest.Server)) 
 	})
 }
 
-// panicIfStuck starts a timer that ends a test after the given virtual time. Keepalives advance
-// that time forever, so synctest cannot detect a stuck test.
+// panicIfStuck starts a timer that crashes the test binary after the given virtual time. Keepalives
+// advance that time forever, so synctest cannot detect a stuck test.
 func panicIfStuck(t *testing.T, limit time.Duration) *time.Timer {
 	return time.AfterFunc(limit, func() { panic(t.Name() + " is stuck") })
 }

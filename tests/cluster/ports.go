@@ -9,9 +9,12 @@ import (
 )
 
 const (
-	blockSize  = 32                  // ports that one cluster may use
-	maxMembers = (blockSize - 1) / 3 // one port reserves the block, and a member needs 3 or 4
-	firstPort  = 10000
+	firstPort = 10000
+	blockSize = 32 // ports that one cluster may use
+
+	// One port reserves the block, and each member needs three. With -split-http it needs a fourth,
+	// so fewer members fit.
+	maxMembers = (blockSize - 1) / 3
 )
 
 // ports is a block of ports below the kernel's ephemeral range, so that a killed member finds its

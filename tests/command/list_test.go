@@ -58,7 +58,7 @@ func TestList_Jobs(t *testing.T) {
 	expectStatus(t, 0, "run", "-value", "db-2:7", "-once", "4711", name+"/build", "--", "true")
 	defer forget(t, name+"/build")
 
-	// Client.Once writes only the tick.
+	// A user without permission for NAME/.once/run records only the tick.
 	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name+"/mail/.once", "2026-05-01T00:00:00Z")
 	require.NoError(t, err)
 	defer forget(t, name+"/mail")

@@ -24,7 +24,7 @@ import (
 // in the calm extend the time limits by the [simulation.slack].
 //
 // In model*_test.go and rules_*_test.go, a method that reads or updates the model requires mu to be
-// held, unless its comment says that it locks mu.
+// held, unless its comment says that it locks mu. The methods of [jobs] have their own mutex.
 type model struct {
 	mu sync.Mutex // guards the fields below, the history, and every lockState, version and hold
 

@@ -171,7 +171,7 @@ func (p *pair) begin(g *generator, withAuth bool) {
 	}
 	p.must(nobody, &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 
-	// About half of the sequences start with a compaction at a recent revision.
+	// Up to half of the sequences start with a compaction at a recent revision.
 	compacted := p.revision - int64(g.rand.IntN(100))
 	if g.oneIn(2) && compacted > p.compacted {
 		p.must(nobody, &pb.CompactionRequest{Revision: compacted, Physical: true})
