@@ -30,7 +30,8 @@ func FollowLoss(done <-chan struct{}, remaining func() time.Duration) <-chan Los
 			// Read the clock first, so that a delay can't make the deadline seem later than it is.
 			now := time.Now()
 			left := remaining()
-			if deadline := now.Add(left); left > 0 && deadline.After(latest) {
+			deadline := now.Add(left)
+			if left > 0 && deadline.After(latest) {
 				latest = deadline
 			}
 		}

@@ -193,12 +193,16 @@ func (h *heldRequest) deliver() {
 // with held-back reads. The group is sent once the test passes those reads.
 func (c *client) gatherGroup() (reads []*heldRequest) {
 	reads = c.holdAll(readsFirst("other"))
-	for sent := int64(-1); sent < c.Stats().Operations; { // until a read has to wait
-		sent = c.Stats().Operations
+	for {
+		sent := c.Stats().Operations
 		go c.Read(context.Background(), "other")
 		synctest.Wait()
+
+		readHasToWait := c.Stats().Operations == sent
+		if readHasToWait {
+			return reads
+		}
 	}
-	return reads
 }
 
 // interceptCall records each unary request, and delays or rejects it as the test has arranged.

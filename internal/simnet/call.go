@@ -85,7 +85,10 @@ type handler[Request, Response any] func(*memetcd.Member, context.Context, *Requ
 
 // send sends a request and copies the response to reply. etcd may apply the request even after ctx
 // is done.
-func send[Request, Response any](ctx context.Context, l *Link, conn connection, name string, r *Request, reply any, serve handler[Request, Response]) error {
+func send[Request, Response any](
+	ctx context.Context, l *Link, conn connection,
+	name string, r *Request, reply any, serve handler[Request, Response],
+) error {
 	if l.crashed() {
 		<-ctx.Done()
 		return status.FromContextError(ctx.Err()).Err()

@@ -48,14 +48,14 @@ func idleRates(ctx context.Context, peers []peer, longWindow time.Duration) ([][
 	for i := range rates {
 		rates[i] = make([]float64, len(peers))
 	}
-	startCases := func(ctx context.Context, g *errgroup.Group, peer int, settle, window time.Duration) {
+	startCases := func(ctx context.Context, g *errgroup.Group, column int, settle, window time.Duration) {
 		for i, c := range idleCases {
 			g.Go(func() error {
-				sent, err := countIdle(ctx, peers[peer], c, settle, window)
+				sent, err := countIdle(ctx, peers[column], c, settle, window)
 				if err != nil {
-					return fmt.Errorf("idle requests: %v: %w", peers[peer], err)
+					return fmt.Errorf("idle requests: %v: %w", peers[column], err)
 				}
-				rates[i][peer] = float64(sent) / window.Minutes()
+				rates[i][column] = float64(sent) / window.Minutes()
 				return nil
 			})
 		}

@@ -1,6 +1,7 @@
 package request
 
 import (
+	"context"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -19,6 +20,15 @@ func awaitLogins(network *simnet.Network, number int) time.Time {
 		time.Sleep(ms)
 	}
 	return time.Now()
+}
+
+// readUntilSuccess repeats a read until one succeeds or ctx is done.
+func readUntilSuccess(ctx context.Context, conn *testConn) {
+	for ctx.Err() == nil {
+		if err := conn.read(5 * time.Second); err == nil {
+			return
+		}
+	}
 }
 
 // logInMany returns n Conns, each of which has used its auth token.
@@ -50,8 +60,7 @@ func TestDeadAuthToken_AfterARestore(t *testing.T) {
 			reading := make(chan bool)
 			go func() {
 				defer close(reading)
-				for t.Context().Err() == nil && conn.read(5*time.Second) != nil {
-				}
+				readUntilSuccess(t.Context(), conn)
 			}()
 			login := awaitLogins(network, logins+1)
 			require.Greater(t, login.Sub(last), ttl)
@@ -75,8 +84,7 @@ func TestDeadAuthToken_SingleMember(t *testing.T) {
 		conn.Failed(errStaleRead) // a restore breaks the connections
 		restored := time.Now()
 
-		for conn.read(5*time.Second) != nil {
-		}
+		readUntilSuccess(t.Context(), conn)
 		require.Less(t, time.Since(restored), 23*time.Second)
 	})
 }

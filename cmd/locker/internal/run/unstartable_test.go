@@ -25,7 +25,10 @@ func TestRecordUnstartable_OtherHost(t *testing.T) {
 		other := server.NewClient()
 		var sent atomic.Int32
 		c := intercepted(t, server, func(event string) {
-			if event == "Txn sent" && sent.Add(1) == 2 { // between the read and the write
+			if event != "Txn sent" {
+				return
+			}
+			if n := sent.Add(1); n == 2 { // between the read and the write
 				succeed := func(context.Context, int64) error { return nil }
 				ran, err := other.Once(t.Context(), "job", "db-2", tick, succeed)
 				require.NoError(t, err)
