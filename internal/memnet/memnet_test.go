@@ -83,3 +83,21 @@ func TestDial_ListenerNeverAccepts(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 	})
 }
+
+// A dial that is queued behind a stuck one still returns at its own deadline.
+func TestDial_QueuedBehindAnother(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network := New()
+		listener := network.Listen("a") // never accepts
+		var stuck sync.WaitGroup
+		stuck.Go(func() { network.Dial(t.Context(), "a") })
+		defer stuck.Wait()
+		defer listener.Close()
+		synctest.Wait()
+
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := network.Dial(ctx, "a")
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+	})
+}
