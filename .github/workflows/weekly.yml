@@ -25,13 +25,14 @@ jobs:
       fail-fast: false
       matrix:
         steps:
+          - race-whole everyday-whole simulation-whole explore-whole
           - bench busy peers
           - alerts controller packages
           - clients newest
           - compat
           - command-race
           - versions
-          - everyday-matrix everyday-full
+          - everyday-full
           - simulations
           - delays
           - explorations

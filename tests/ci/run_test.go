@@ -57,10 +57,7 @@ func TestWorkflows(t *testing.T) {
 
 // A step stops at its first failed command, even in a loop. The run continues, and then fails.
 func TestRun_Failure(t *testing.T) {
-	stubs := t.TempDir()
-	failsInTests := "#!/bin/sh\necho ran $*\n[ \"$3\" != tests ]\n"
-	require.NoError(t, os.WriteFile(filepath.Join(stubs, "go"), []byte(failsInTests), 0o700))
-	t.Setenv("PATH", stubs+":"+os.Getenv("PATH"))
+	stub(t, "go", `echo ran $*; [ "$3" != tests ]`)
 
 	out, status := bash(t, "../../.ci/run", "vet", "test")
 	ran := regexp.MustCompile(`(?m)^ran .*`).FindAllString(out, -1)
@@ -71,6 +68,46 @@ func TestRun_Failure(t *testing.T) {
 	out, status = bash(t, "../../.ci/run", "test", "tset")
 	require.Equal(t, "no such step: tset; bash .ci/run --list shows all steps\n", out)
 	require.Equal(t, 2, status)
+}
+
+// Two consecutive commits run every test under the race detector exactly once.
+func TestRun_RaceHalves(t *testing.T) {
+	stub(t, "go", `echo ran "$@"`)
+	runFlag := regexp.MustCompile(`(?m)^ran .* -run (\S+)`)
+
+	var halves []*regexp.Regexp
+	for _, commits := range []string{"41", "42"} {
+		stub(t, "git", "echo "+commits)
+		out, status := bash(t, "../../.ci/run", "race")
+		require.Zero(t, status, out)
+
+		match := runFlag.FindStringSubmatch(out)
+		require.NotNil(t, match, out)
+		halves = append(halves, regexp.MustCompile(match[1]))
+	}
+
+	for _, name := range []string{"Test", "TestA", "TestLock_Waits", "ExampleClient_Do2"} {
+		assert.NotEqual(t, halves[0].MatchString(name), halves[1].MatchString(name), name)
+	}
+}
+
+// A step that can't tell which half to run fails, instead of passing without a test.
+func TestRun_UnknownHalf(t *testing.T) {
+	stub(t, "go", "echo ran")
+	stub(t, "git", "exit 128")
+
+	out, status := bash(t, "../../.ci/run", "race", "everyday", "simulation")
+	require.Contains(t, out, "\n0 passed, 3 failed\n")
+	require.NotContains(t, out, "\nran\n")
+	require.Equal(t, 1, status)
+}
+
+// stub replaces a program with a shell script until the test ends.
+func stub(t *testing.T, program, script string) {
+	t.Helper()
+	dir := t.TempDir()
+	require.NoError(t, os.WriteFile(filepath.Join(dir, program), []byte("#!/bin/sh\n"+script+"\n"), 0o700))
+	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 }
 
 // bash runs a script, and returns its combined output and exit status.
