@@ -58,7 +58,7 @@ var (
 
 // Exemptions from the rules for losses and releases.
 var (
-	closedReader = newExemption("closed reader", documentedIn("RWLock"),
+	closedReader = newExemption("closed reader", undocumented,
 		"a reader that Close ends leaves the key to Close; see TestRWLock_CloseEndsLastReader")
 	restoredOwnKey = newExemption("restored own key", modelFact,
 		"the backup has a key with the holder's token and lease, so the lock is still held")
@@ -106,7 +106,7 @@ var (
 		"a writer that is checking for readers blocks its client's other writers, even if an external writer has removed its key")
 	shortWait = newExemption("short wait", documentedIn("ErrNoAnswer"),
 		"a wait of up to eight round trips may end before the call has found the lock held")
-	callersInTurn = newExemption("callers in turn", documentedIn("Semaphore"),
+	callersInTurn = newExemption("callers in turn", undocumented,
 		"a client's callers of a semaphore take turns even if slots are free")
 	rewrittenCaller = newExemption("rewritten caller", documentedIn("RWLock.Lock"),
 		"a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
