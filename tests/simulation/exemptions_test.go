@@ -93,7 +93,7 @@ var (
 	overloaded = newExemption("overloaded", modelFact,
 		"etcd may reject every attempt of a call as overloaded")
 	laggingMember = newExemption("lagging member", documentedIn("docs/limits.md"),
-		"every attempt of a call may go to a lagging member")
+		"an acquisition with a short deadline can time out before the client switches members")
 	beforeFirstProbe = newExemption("before the first probe", documentedIn("docs/limits.md"),
 		"a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
 	delayedResponse = newExemption("delayed response", modelFact,

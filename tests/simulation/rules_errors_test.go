@@ -10,19 +10,13 @@ import (
 )
 
 // mayFail reports whether faults can explain why a call failed with err. Until the simulation has
-// settled, they explain any error. It counts exemptions, so rule out the other reasons first.
+// settled, they explain any error. It counts an exemption, so rule out the other reasons first.
 func (s *simulation) mayFail(err error) bool {
 	if !s.settled() {
 		return true
 	}
 
-	noAnswer := errors.Is(err, locker.ErrNoAnswer)
-	timedOutOnLag := noAnswer && s.lagging
-	if s.exempt(laggingMember, timedOutOnLag) {
-		return true
-	}
-
-	timedOutOnOverload := noAnswer && s.busy > 0
+	timedOutOnOverload := errors.Is(err, locker.ErrNoAnswer) && s.busy > 0
 	return s.exempt(overloaded, timedOutOnOverload)
 }
 
@@ -81,6 +75,12 @@ func (u *user) checkFailure(began time.Time, err error, names ...string) {
 func (u *user) checkFailureExplained(f failure) (ok bool) {
 	merelyExpired := f.expired() && !f.noAnswer()
 	if f.denied() || f.canceled() || merelyExpired {
+		return true
+	}
+
+	// A lagging member only delays a request, so it never explains a whole timeout.
+	gaveUpDuringLag := u.settled() && u.lagging && f.noAnswer() && f.waited < timeout
+	if u.exempt(laggingMember, gaveUpDuringLag) {
 		return true
 	}
 
