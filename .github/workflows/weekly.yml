@@ -25,7 +25,7 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - race-whole everyday-whole simulation-whole explore-whole
+          - race-whole everyday-whole simulation-whole explore-whole command-whole
           - bench busy peers
           - alerts controller packages
           - clients newest
