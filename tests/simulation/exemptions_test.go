@@ -19,15 +19,9 @@ type exemption struct {
 // A basis says why an exemption doesn't hide a bug.
 type basis string
 
-const (
-	// modelFact means that no guarantee is violated. The model can't see enough, or the rule
-	// doesn't allow for something that the simulation itself causes.
-	modelFact basis = "a fact about the model"
-
-	// undocumented means that users can observe the behavior, but the docs don't mention it. Such
-	// an exemption must never affect mutual exclusion or fencing tokens.
-	undocumented basis = "undocumented"
-)
+// modelFact means that no guarantee is violated. The model can't see enough, or the rule doesn't
+// allow for something that the simulation itself causes.
+const modelFact basis = "a fact about the model"
 
 // documentedIn is the basis of an exemption for a limit that the given page or doc comment states.
 func documentedIn(place string) basis { return basis("documented in " + place) }
@@ -50,21 +44,21 @@ var (
 		"a client that releases a slot skips its own entry, because its waiters have given up")
 	sharedCommit = newExemption("shared commit", modelFact,
 		"the janitor deletes the client's leftover entry in the same group commit that detaches the lock; see TestCheckMove_Janitor")
-	restoredQueue = newExemption("restored queue", undocumented,
+	restoredQueue = newExemption("restored queue", documentedIn("docs/operations.md"),
 		"a request that picked the first waiter before a restore can arrive after it, when earlier waiters are back")
-	unknownEntry = newExemption("unknown entry", undocumented,
+	unknownEntry = newExemption("unknown entry", documentedIn("Semaphore"),
 		"a client takes its own entry for a leftover if it never got the response; see TestSemaphore_ReleaseSkipsOwnUnacknowledgedEntry")
 )
 
 // Exemptions from the rules for losses and releases.
 var (
-	closedReader = newExemption("closed reader", undocumented,
+	closedReader = newExemption("closed reader", documentedIn("RWLock"),
 		"a reader that Close ends leaves the key to Close; see TestRWLock_CloseEndsLastReader")
 	restoredOwnKey = newExemption("restored own key", modelFact,
 		"the backup has a key with the holder's token and lease, so the lock is still held")
 	unseenElection = newExemption("unseen election", documentedIn("docs/limits.md"),
 		"a deposed etcd leader acknowledges keepalives to no effect, and no client can tell while its successor is frozen")
-	resentRelease = newExemption("resent release", undocumented,
+	resentRelease = newExemption("resent release", documentedIn("Report.Unlock"),
 		"a release that may have been resent can't tell an external write from the effect of its other copy")
 	unnoticedReader = newExemption("unnoticed by a reader", documentedIn("RWLock"),
 		"only the last reader releases the key, and the others may take a third of the TTL to notice that it is gone")
@@ -84,8 +78,8 @@ var (
 		"only the janitor finds the leftover of a try-lock, and it backs off after lost responses")
 	restoredWaiter = newExemption("restored waiter", documentedIn("docs/operations.md"),
 		"a client that hasn't noticed a restore keeps the lease of a waiter in the backup alive, and only its next sweep finds the key")
-	lateAfterClose = newExemption("late after Close", undocumented,
-		"a request that is stuck on a frozen member can create a key after Close")
+	lateAfterClose = newExemption("late after Close", documentedIn("the package doc, under Timeouts"),
+		"requests that are stuck on a frozen member can grant the revoked lease again, and put a key under it")
 )
 
 // Exemptions from the rules for errors and rejections.
@@ -106,11 +100,11 @@ var (
 		"a writer that is checking for readers blocks its client's other writers, even if an external writer has removed its key")
 	shortWait = newExemption("short wait", documentedIn("ErrNoAnswer"),
 		"a wait of up to eight round trips may end before the call has found the lock held")
-	callersInTurn = newExemption("callers in turn", undocumented,
+	callersInTurn = newExemption("callers in turn", documentedIn("Semaphore.LockWait"),
 		"a client's callers of a semaphore take turns even if slots are free")
 	rewrittenCaller = newExemption("rewritten caller", documentedIn("RWLock.Lock"),
 		"a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
-	chainOfRejection = newExemption("chain of rejections", undocumented,
+	chainOfRejection = newExemption("chain of rejections", documentedIn("RWLock.Lock"),
 		"a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
 )
 
