@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -38,9 +39,9 @@ import (
 
 // TakeAway force-releases a lock from its holder, or from all its readers, skipping any that have
 // changed since they were read. No other client may acquire the lock before the holders have
-// noticed the loss, so TakeAway overwrites their keys under a temporary lease, waits, and then
-// revokes that lease. If this program is killed meanwhile, the lock is released when the lease
-// expires. holders must not be empty.
+// noticed the loss, so TakeAway overwrites their keys under temporary leases, waits, and then
+// revokes those leases. If this program is killed meanwhile, the lock is released when they expire.
+// holders must not be empty.
 //
 // If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
 // in that state, except on etcd versions whose quota ignores nested transactions.
@@ -56,16 +57,6 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		maxWait = max(maxWait, longestWait(ttl))
 	}
 
-	// No one renews the temporary lease, so it covers the overwrite and the wait, whose last pause
-	// can overrun maxWait by a second. The tag in its ID tells other clients that no one is working
-	// under the lock.
-	tempTTL := maxWait + c.Etcd.Timeout + time.Second
-	tempLease, err := c.Etcd.GrantUnrenewed(requestLimit(c), tempTTL, keys.PlaceholderTag)
-	outOfSpace := errors.Is(err, rpctypes.ErrNoSpace)
-	if err != nil && !outOfSpace {
-		return c.Explain(err)
-	}
-
 	restoreSignals := postponeSignals(maxWait)
 	defer func() {
 		signalErr := restoreSignals()
@@ -74,48 +65,73 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		}
 	}()
 
-	if outOfSpace {
-		return deleteAndAwait(c, holders, ttls)
-	}
-
-	value := "locker release on " + proc.Name(os.Getpid())
-	overwrite := func(key string) *pb.RequestOp { return keys.Put(key, value, tempLease) }
-	err = changeAll(c, holders, overwrite)
-	if exit.StatusOf(err) == exit.Busy {
-		// All the holders have changed, so no key uses the lease. After any other error, a key may,
-		// and revoking the lease would free the lock too early.
-		c.Etcd.Revoke(requestLimit(c), tempLease) // if this fails, the lease expires by itself
-	}
+	tempLeases, err := evictAll(c, holders, maxWait)
 	if err != nil {
 		return err
 	}
 
-	if terminal.Is(os.Stderr) {
+	if len(tempLeases) > 0 && terminal.Is(os.Stderr) {
 		fmt.Fprintln(os.Stderr,
 			"locker: waiting for the holder to notice the loss; the lock will be free within", maxWait)
 	}
 	awaitAll(c, holders[0].Name, ttls) // any key that the user may read will do
 
-	_, err = c.Etcd.Revoke(requestLimit(c), tempLease) // deletes the keys
-	return c.Explain(err)
+	return revokeAll(c, tempLeases) // deletes the keys
 }
 
 // requestLimit returns the limit for one request, which no signal cancels.
 func requestLimit(c *connect.Conn) etcd.Limit { return c.Etcd.Within(context.Background()) }
 
-// deleteAndAwait is the fallback of [TakeAway] when etcd is out of space.
-func deleteAndAwait(c *connect.Conn, holders []state.Holder, ttls map[int64]time.Duration) error {
-	if err := changeAll(c, holders, keys.Delete); err != nil {
-		return err
+// batchSize is how many keys are changed at a time, and how many share a temporary lease. Hundreds
+// of concurrent puts can stall etcd, especially under one lease with authentication enabled,
+// because each put then checks the permission for every key on that lease.
+const batchSize = 16
+
+// evictAll overwrites the keys of the holders that are unchanged since they were read, and returns
+// the temporary leases of the new keys. Each key lasts for at least maxWait after it was
+// overwritten. If all the holders have changed, evictAll returns a [HolderChangedError].
+//
+// If etcd is out of space, evictAll deletes the keys instead.
+func evictAll(c *connect.Conn, holders []state.Holder, maxWait time.Duration) (tempLeases []int64, err error) {
+	// No one renews a temporary lease, so it covers its batch's overwrite and the wait, whose last
+	// pause can overrun maxWait by a second. It may expire during later batches, but its holders
+	// have stopped by then.
+	tempTTL := maxWait + c.Etcd.Timeout + time.Second
+	value := "locker release on " + proc.Name(os.Getpid())
+
+	evictedAny := false
+	for batch := range slices.Chunk(holders, batchSize) {
+		// The tag in the lease's ID tells other clients that no one is working under the lock.
+		tempLease, err := c.Etcd.GrantUnrenewed(requestLimit(c), tempTTL, keys.PlaceholderTag)
+		outOfSpace := errors.Is(err, rpctypes.ErrNoSpace)
+		if err != nil && !outOfSpace {
+			return nil, c.Explain(err)
+		}
+
+		op := keys.Delete
+		if !outOfSpace {
+			tempLeases = append(tempLeases, tempLease)
+			op = func(key string) *pb.RequestOp { return keys.Put(key, value, tempLease) }
+		}
+
+		changed, err := changeAll(c, batch, op)
+		if err != nil {
+			// Keys may be using the leases, so revoking them would free the lock too early.
+			return nil, err
+		}
+		evictedAny = evictedAny || changed
 	}
-	awaitAll(c, holders[0].Name, ttls)
-	return nil
+
+	if !evictedAny {
+		revokeAll(c, tempLeases) // no key uses them; if this fails, they expire by themselves
+		return nil, HolderChangedError(holders[0])
+	}
+	return tempLeases, nil
 }
 
-// changeAll applies op to the key of each holder that is unchanged since it was read. If all the
-// holders have changed, it returns a [HolderChangedError].
-func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) error {
-	// TakeAway's lease allows one timeout for all the changes together, so they run concurrently.
+// changeAll applies op to the key of each holder that is unchanged since it was read, and reports
+// whether there was any. The requests run concurrently, so together they take one timeout at most.
+func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) (changed bool, err error) {
 	errs := make([]error, len(holders))
 	var changing sync.WaitGroup
 	for i, h := range holders {
@@ -123,23 +139,26 @@ func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.
 	}
 	changing.Wait()
 
-	var holderChangedErr error
-	applied := false
 	for _, err := range errs {
-		switch {
-		case err == nil:
-			applied = true
-		case exit.StatusOf(err) == exit.Busy: // this holder changed, but other readers may remain
-			holderChangedErr = err
-		default:
-			return err
+		if exit.StatusOf(err) == exit.Busy {
+			continue // this holder has changed, but other readers may remain
+		}
+		if err != nil {
+			return false, err
+		}
+		changed = true
+	}
+	return changed, nil
+}
+
+// revokeAll revokes the leases, and stops at the first error.
+func revokeAll(c *connect.Conn, leases []int64) error {
+	for _, lease := range leases {
+		if _, err := c.Etcd.Revoke(requestLimit(c), lease); err != nil {
+			return c.Explain(err)
 		}
 	}
-
-	if applied {
-		return nil
-	}
-	return holderChangedErr
+	return nil
 }
 
 // awaitAll calls [awaitStop] concurrently for each lease in ttls, and warns if a holder is stuck.

@@ -2,10 +2,13 @@ package release
 
 import (
 	"context"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -103,7 +106,7 @@ func TestTakeAway_OverwriteWithAnUnknownOutcome(t *testing.T) {
 		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 	) error {
 		err := invoke(ctx, method, req, reply, cc, opts...)
-		if txn, _ := req.(*pb.TxnRequest); len(txn.GetSuccess()) > 0 && txn.Success[0].GetRequestPut() != nil {
+		if isOverwrite(req) {
 			return rpctypes.ErrGRPCNoSpace
 		}
 		return err
@@ -123,38 +126,125 @@ func TestTakeAway_OverwriteWithAnUnknownOutcome(t *testing.T) {
 	require.Contains(t, string(resp.Kvs[0].Value), "locker release on ")
 }
 
-// The temporary lease allows one timeout for changing all the keys, however many readers there are
-// and however slow etcd is. Otherwise, it could expire before the last reader has stopped.
-func TestChangeAll_TakesOneTimeoutAtMost(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		const readers = 10
-		server := lockertest.NewServer(t)
-		for range readers {
-			require.True(t, server.NewClient().ReadLock("doc").Lock(t.Context(), "reader").Held())
-		}
+// addReaders has n clients acquire the read lock "doc", and returns them as an operator reads them.
+func addReaders(t *testing.T, server *lockertest.Server, n int) []state.Holder {
+	t.Helper()
+	for range n {
+		require.True(t, server.NewClient().ReadLock("doc").Lock(t.Context(), "reader").Held())
+	}
 
+	c := new(connect.Settings).NewConn(server.NewClient())
+	holders, _, err := state.HoldersOf(t.Context(), c, keys.Door("doc"))
+	require.NoError(t, err)
+	require.Len(t, holders, n)
+	return holders
+}
+
+// isOverwrite reports whether a request is a transaction that starts with a put.
+func isOverwrite(req any) bool {
+	txn, _ := req.(*pb.TxnRequest)
+	return len(txn.GetSuccess()) > 0 && txn.Success[0].GetRequestPut() != nil
+}
+
+// However many readers there are and however slow etcd is, each reader's key keeps writers out
+// until that reader has stopped. etcd gets only one batch of overwrites at a time.
+func TestEvictAll_ManyReadersOnASlowCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const maxWait = 3 * time.Second
+		server := lockertest.NewServer(t)
+		holders := addReaders(t, server, 6*batchSize+1)
+
+		var inFlight atomic.Int64
 		slow := func(
 			ctx context.Context, method string, req, reply any,
 			cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 		) error {
+			if isOverwrite(req) {
+				assert.LessOrEqual(t, inFlight.Add(1), int64(batchSize))
+				defer inFlight.Add(-1)
+			}
 			time.Sleep(time.Second)
 			return invoke(ctx, method, req, reply, cc, opts...)
 		}
 		operator := interceptedClient(t, server, slow)
 		defer operator.Close()
 
-		c := new(connect.Settings).NewConn(operator)
-		holders, _, err := state.HoldersOf(t.Context(), c, keys.Door("doc"))
-		require.NoError(t, err)
-		require.Len(t, holders, readers)
+		events := server.Etcd().Watch(t.Context(), "doc/.rw/reader/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+		require.True(t, (<-events).Created)
 
-		began := time.Now()
-		require.NoError(t, changeAll(c, holders, keys.Delete))
-		require.LessOrEqual(t, time.Since(began), c.Etcd.Timeout)
+		var evicting sync.WaitGroup
+		defer evicting.Wait()
+		evicting.Go(func() {
+			_, err := evictAll(new(connect.Settings).NewConn(operator), holders, maxWait)
+			assert.NoError(t, err)
+		})
 
-		holders, _, err = state.HoldersOf(t.Context(), c, keys.Door("doc"))
+		overwrittenAt := map[string]time.Time{}
+		for expired := 0; expired < len(holders) && !t.Failed(); {
+			for _, event := range (<-events).Events {
+				key := string(event.Kv.Key)
+				if event.Type == clientv3.EventTypePut {
+					overwrittenAt[key] = time.Now()
+					continue
+				}
+
+				require.Contains(t, overwrittenAt, key)
+				require.GreaterOrEqual(t, time.Since(overwrittenAt[key]), maxWait)
+				expired++
+			}
+		}
+	})
+}
+
+// Once etcd has denied a batch, it gets no further overwrites.
+func TestEvictAll_StopsAtAnError(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		holders := addReaders(t, server, 2*batchSize)
+
+		var denied atomic.Int64
+		deny := func(
+			ctx context.Context, method string, req, reply any,
+			cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+		) error {
+			if isOverwrite(req) {
+				denied.Add(1)
+				return rpctypes.ErrGRPCPermissionDenied
+			}
+			return invoke(ctx, method, req, reply, cc, opts...)
+		}
+		operator := interceptedClient(t, server, deny)
+		defer operator.Close()
+
+		_, err := evictAll(new(connect.Settings).NewConn(operator), holders, time.Second)
+		require.Equal(t, exit.NoPermission, exit.StatusOf(err))
+		require.EqualValues(t, batchSize, denied.Load())
+	})
+}
+
+// A release fails only if the holders of every batch have changed, and then leaves no lease behind.
+func TestEvictAll_ChangedHolders(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		holders := addReaders(t, server, 2*batchSize+1)
+		c := new(connect.Settings).NewConn(server.NewClient())
+
+		for _, h := range holders[1:] {
+			server.Delete(h.Name)
+		}
+		_, err := evictAll(c, holders, time.Second)
+		require.NoError(t, err, "the first reader was unchanged")
+
+		before, err := server.Etcd().Leases(t.Context())
 		require.NoError(t, err)
-		require.Empty(t, holders)
+
+		_, err = evictAll(c, holders, time.Second)
+		require.Equal(t, exit.Busy, exit.StatusOf(err))
+		require.EqualError(t, err, "doc was not released because its holder has changed")
+
+		after, err := server.Etcd().Leases(t.Context())
+		require.NoError(t, err)
+		require.ElementsMatch(t, before.Leases, after.Leases)
 	})
 }
 
