@@ -34,7 +34,9 @@ type scene struct {
 
 // newScene starts a cluster and its two clients. The holder has yet to acquire the lock.
 func newScene(t *testing.T, seed uint64, ttl time.Duration) *scene {
-	s := &scene{cluster: memetcd.New(memetcd.Config{Members: 3})}
+	// Like etcd, the cluster revokes a lease some time after it has expired.
+	expireLate := func() time.Duration { return 500 * time.Millisecond }
+	s := &scene{cluster: memetcd.New(memetcd.Config{Members: 3, ExpireLate: expireLate})}
 	t.Cleanup(s.cluster.Close)
 	t.Cleanup(func() { time.Sleep(10 * time.Minute) }) // let in-flight messages arrive
 

@@ -159,6 +159,11 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 
 	sameTerm := updated.term != 0 && updated.term == h.term
 	earliestExpiry := s.sent.Add(s.left)
+
+	// etcd also reports 0 s left for a lease that has expired and is waiting to be revoked. After a
+	// keepalive, it reports more, unless the TTL is so short that it rounds down to 0.
+	mayHaveExpired := s.left == 0 && s.granted > ttlRounding
+
 	switch {
 	case !sameTerm:
 		// There is no expiry to compare with. For a lease that was read before, that means an
@@ -172,7 +177,7 @@ func (h history) next(s sample, term uint64, elected time.Time) history {
 		recentElection := s.sent.Sub(elected) < s.granted
 		updated.Reset = readBefore || hasFullTTL || recentElection
 
-	case earliestExpiry.After(h.expires):
+	case earliestExpiry.After(h.expires) && !mayHaveExpired:
 		// Within a term, only a keepalive postpones the expiry.
 		updated.Renewed = true
 

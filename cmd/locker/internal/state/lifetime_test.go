@@ -111,6 +111,20 @@ func TestHistory_UnreliableSamples(t *testing.T) {
 	require.False(t, h.next(at(1, 1<<33), 2, time.Time{}).Renewed)
 }
 
+// etcd reports 0 s for a lease that has expired until it revokes it, which is no sign of a
+// keepalive. With a TTL of 1 s, however, it never reports more.
+func TestHistory_NoTimeLeft(t *testing.T) {
+	now := time.Now()
+	seemsRenewed := func(granted time.Duration) bool {
+		later := now.Add(2 * ttlRounding)
+		h := history{}.next(sample{granted: granted, sent: now, received: now}, 2, time.Time{})
+		return h.next(sample{granted: granted, sent: later, received: later}, 2, time.Time{}).Renewed
+	}
+
+	require.False(t, seemsRenewed(ttl))
+	require.True(t, seemsRenewed(time.Second))
+}
+
 // An unresponsive etcd delays the result by a fixed time, however many leases there are.
 func TestTracker_UnresponsiveEtcd(t *testing.T) {
 	simnet.Run(t, func(t *testing.T) {
