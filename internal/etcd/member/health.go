@@ -29,8 +29,9 @@ const (
 // A health is what the client knows about one [Route].
 type health struct {
 	speed
-	state   connectivity.State
-	retired bool // the route has been replaced, or its endpoint removed
+	state          connectivity.State
+	disconnectedAt time.Time // when the state last changed from Ready, or zero
+	retired        bool      // the route has been replaced, or its endpoint removed
 
 	pendingProbes int           // probes in flight
 	silentSince   time.Time     // when the oldest round without a response began, or zero
@@ -113,6 +114,18 @@ func (h *health) superseded(best rank, now time.Time) bool {
 // bad reports whether the member's trouble is more than one slightly late response.
 func (h *health) bad(now time.Time) bool {
 	return h.strikes > 1 || h.lateBy(now) >= badAfter || h.state == connectivity.TransientFailure
+}
+
+// afterState returns the health after the state of the route's connection has changed.
+func (h health) afterState(state connectivity.State, now time.Time) health {
+	if h.state == connectivity.Ready && state != connectivity.Ready {
+		h.disconnectedAt = now
+	}
+
+	h.state = state
+	h.member = 0      // another member on a new connection is no sign of a proxy
+	h.rejection = nil // the next connection may reach a server that accepts probes
+	return h
 }
 
 // afterProbesSent returns the health after the route has been sent n probes.

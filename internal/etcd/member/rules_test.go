@@ -111,6 +111,9 @@ func TestRules(t *testing.T) {
 	inState := func(state connectivity.State) func(*scene) {
 		return func(s *scene) { s.routes[0].state = state }
 	}
+	disconnectedAt := func(d time.Duration) func(*scene) {
+		return func(s *scene) { s.routes[0].health = s.routes[0].afterState(connectivity.Idle, at(d)) }
+	}
 	election := func(sent time.Duration, term uint64) func(*scene) {
 		return func(s *scene) {
 			s.round(sent)
@@ -144,6 +147,7 @@ func TestRules(t *testing.T) {
 			s.probe(time.Second, 250*ms, 1, 2)
 		}, 2250 * ms, true},
 		{"member reconnecting or draining", 3, Request, timeout, inState(connectivity.Connecting), 100 * ms, true},
+		{"connection is being recycled", 3, Request, timeout, disconnectedAt(2 * time.Second), 2100 * ms, true},
 		{"member reconnecting, short deadline", 3, Request, 200 * ms, inState(connectivity.Connecting), 50 * ms, true},
 		{"member down, and gRPC waits for it", 3, Request, timeout, inState(connectivity.TransientFailure), 100 * ms, true},
 		{"only member reconnecting", 1, Request, timeout, inState(connectivity.Connecting), never, false},
@@ -239,6 +243,7 @@ func TestRules(t *testing.T) {
 		{"login: burst in which the etcd leader responds first", 3, Login, timeout, func(s *scene) { s.probe(250*ms, 300*ms, 1) }, 2550 * ms, true},
 		{"login: member frozen", 3, Login, timeout, hung(250 * ms), 1250 * ms, true},
 		{"login: member reconnecting or draining", 3, Login, timeout, inState(connectivity.Connecting), time.Second, true},
+		{"login: connection is being recycled", 3, Login, timeout, disconnectedAt(2 * time.Second), 3 * time.Second, true},
 		{"login: member frozen, 5 s TTL", 3, Login, timeout / 2, hung(250 * ms), 875 * ms, true},
 		{"login: election, before a quick probe", 3, Login, timeout, election(250*ms, 0), 20 * time.Second, false},
 		{"login: election that other readers hide", 3, Login, timeout, func(s *scene) {

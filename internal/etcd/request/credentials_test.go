@@ -14,7 +14,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
 	"github.com/PumpkinSeed/locker"
@@ -63,6 +65,31 @@ func TestClient_SwallowedLogins(t *testing.T) {
 			require.NoError(t, work(c))
 		})
 	}
+}
+
+// A proxy or a server that limits the age of its connections replaces them within moments, and lets
+// their requests finish. That is no reason to make etcd check a password again.
+func TestClient_RecycledConnections(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newLoginCluster(t)
+		cluster.servers = request.NewServers(t,
+			grpc.ChainUnaryInterceptor(cluster.interceptRequest),
+			grpc.KeepaliveParams(keepalive.ServerParameters{MaxConnectionAge: 2 * time.Second}),
+		)
+		for _, endpoint := range all {
+			cluster.servers.Serve(endpoint, cluster.Cluster)
+		}
+		cluster.enableAuth()
+		cluster.setLoginTime(8 * time.Second)
+
+		const clients = 10
+		for range clients {
+			c, err := locker.NewFromConfig(t.Context(), cluster.config(all...), ttl, locker.WithTimeout(time.Minute))
+			require.NoError(t, err)
+			require.NoError(t, c.Close())
+		}
+		require.EqualValues(t, clients, cluster.passwords.Load())
+	})
 }
 
 // setJWT sets the Token field of a configuration or an etcd client, or skips the test if this
