@@ -164,7 +164,7 @@ func TestAwait_SlowLogin(t *testing.T) {
 		f := newFixture(t)
 		f.ignoreFirst = 2
 
-		ctx, cancel := context.WithTimeout(t.Context(), startOverAfter-1)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		_, err := f.logIn(ctx)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -178,7 +178,7 @@ func TestAwait_SlowLogin(t *testing.T) {
 
 // While even probes are slow, a login is probably still waiting for its turn.
 func TestAwait_LongBurst(t *testing.T) {
-	for probeTime, want := range map[time.Duration]time.Duration{0: startOverAfter, 2 * time.Second: maxLoginWait} {
+	thirdLoginAfter := func(probeTime time.Duration) (wait time.Duration) {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFixture(t)
 			f.ignoreFirst = 2 // the login and its backstop
@@ -186,9 +186,17 @@ func TestAwait_LongBurst(t *testing.T) {
 
 			began := time.Now()
 			f.requireToken(t, "token 3")
-			require.Equal(t, want+time.Second, time.Since(began))
+			wait = time.Since(began) - time.Second // that login's own time
 		})
+		return wait
 	}
+
+	require.Equal(t, maxLoginWait, thirdLoginAfter(2*time.Second))
+
+	// With quick probes, it follows the first probe that is sent a minute after the backstop.
+	wait := thirdLoginAfter(0)
+	require.Greater(t, wait, time.Minute)
+	require.Less(t, wait, time.Minute+5*time.Second)
 }
 
 func TestAwait_BacksOffIfThePasswordIsWrong(t *testing.T) {

@@ -13,9 +13,6 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// maxQuickProbe is the latency from which a probe suggests that etcd is overloaded.
-const maxQuickProbe = time.Second
-
 // A probeMode tells what happens to a probe while there is no etcd leader.
 type probeMode int
 
@@ -142,16 +139,6 @@ func (s *Set) probe(ctx context.Context, route *Route, sent time.Time, mode prob
 		backoff = min(2*backoff, failure.MaxBackoff)
 	}
 	return resp, ctx.Err()
-}
-
-// ProbesAreQuick reports whether a recent round of probes has had a quick response. If so, etcd is
-// neither down nor working through a long burst of logins; see [burstRatio].
-func (s *Set) ProbesAreQuick() bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-
-	recent := time.Since(s.firstResponse.arrived) < staleAfter
-	return recent && s.firstResponse.took() < maxQuickProbe
 }
 
 // patrol periodically follows changes of the endpoints, logs which members the client avoids, and

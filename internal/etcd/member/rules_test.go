@@ -236,6 +236,14 @@ func TestRules(t *testing.T) {
 			s.message.Backstopped = true
 			quick(250 * ms)(s)
 		}, never, false},
+		{"login: dropped twice, a minute later", 3, Login, timeout, func(s *scene) {
+			s.message.Backstopped = true
+			quick(time.Minute)(s)
+		}, time.Minute + ms, false},
+		{"login: burst that lasts for minutes", 3, Login, timeout, func(s *scene) {
+			s.message.Backstopped = true
+			s.probe(2*time.Minute, time.Second, 0, 1, 2)
+		}, never, false},
 		{"login: burst that slows every probe", 3, Login, timeout, func(s *scene) {
 			s.probe(250*ms, 1500*ms, 0, 1, 2)
 			s.probe(2*time.Second, 500*ms, 0, 1, 2)

@@ -67,6 +67,23 @@ func TestClient_SwallowedLogins(t *testing.T) {
 	}
 }
 
+// A login that takes more than a minute finishes, although it is suspected of being lost.
+func TestClient_VerySlowLogin(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newLoginCluster(t, all...)
+		cluster.enableAuth()
+		c := cluster.fromConfig(context.Background(), cluster.config(all...))
+
+		const loginTime = 90 * time.Second
+		cluster.setLoginTime(loginTime)
+		cluster.ExpireTokens()
+		require.ErrorIs(t, work(c), locker.ErrNoAnswer)
+
+		time.Sleep(loginTime)
+		require.NoError(t, work(c))
+	})
+}
+
 // A proxy or a server that limits the age of its connections replaces them within moments, and lets
 // their requests finish. That is no reason to make etcd check a password again.
 func TestClient_RecycledConnections(t *testing.T) {
