@@ -92,6 +92,21 @@ func transportFor(config clientv3.Config) credentials.TransportCredentials {
 	return insecure.NewCredentials()
 }
 
+// withoutMalformedHTTP returns a trimmed endpoint, and also removes the scheme http unless the
+// endpoint was a well-formed URL. clientv3 ignores Config.TLS only for such a URL, so a stray space
+// or a typo must not turn off TLS here either.
+func withoutMalformedHTTP(endpoint string) string {
+	// clientv3 can't start with a line break in the first endpoint, so it sets no precedent.
+	_, urlErr := url.Parse(strings.TrimRight(endpoint, "\r\n"))
+
+	endpoint = strings.TrimSpace(endpoint)
+	scheme, address, hasScheme := strings.Cut(endpoint, "://")
+	if urlErr != nil && hasScheme && strings.EqualFold(scheme, "http") {
+		return address
+	}
+	return endpoint
+}
+
 // withoutBlock removes grpc.WithBlock and the options that imply it, which would make a connection
 // to a member that is down hold up all others. It reports whether there were any. Options are
 // opaque, so it passes them to a function such as [canceledDial], which fails only if they block.

@@ -320,6 +320,29 @@ func TestDial_MixedSchemes(t *testing.T) {
 	}
 }
 
+// Only a well-formed http URL makes clientv3 ignore Config.TLS.
+func TestDial_MalformedFirstEndpoint(t *testing.T) {
+	const second = "https://second:2379"
+	dialSecond := func(t *testing.T, config clientv3.Config) {
+		connection, err := sources["FromConfig"](t, config).Dial(second, true /* spare */)
+		require.NoError(t, err)
+		t.Cleanup(func() { connection.Close() })
+		connection.GRPC.Connect()
+	}
+	plain := func(t *testing.T, config clientv3.Config) { newClient(t, config).ActiveConnection().Connect() }
+
+	for _, first := range []string{" http://host:2379", "HTTP://host:2379 ", "http://host:2379x"} {
+		uses, _ := usesTLS(t, []string{first}, &tls.Config{}, plain)
+		require.True(t, uses, "clientv3, with %q", first)
+
+		uses, _ = usesTLS(t, []string{first, second}, &tls.Config{}, dialSecond)
+		assert.True(t, uses, "%q", first)
+	}
+
+	uses, _ := usesTLS(t, []string{"http://host:2379\n", second}, &tls.Config{}, dialSecond)
+	assert.False(t, uses, "a line break at the end of a file isn't part of the endpoint")
+}
+
 // usesTLS reports whether the connection that the connect function opens begins with a TLS
 // handshake. It also returns the address that was dialed.
 func usesTLS(
