@@ -18,6 +18,9 @@ const (
 	// than a lost packet.
 	badAfter = time.Second
 
+	// maxQuickProbe is the wait for a response to a probe that suggests that etcd is overloaded.
+	maxQuickProbe = time.Second
+
 	// readmitAfter is how many timely responses in a row a bad member needs to be used again.
 	readmitAfter = 3
 
@@ -38,6 +41,7 @@ type health struct {
 	overtakenAt   time.Time     // when another member responded to that or a later round, or zero
 	tolerance     time.Duration // counted from overtakenAt
 	lastResponse  response      // the most recent response to a probe
+	slowAt        time.Time     // when a response last ended a wait of maxQuickProbe, or zero
 
 	rejection  error     // from a learner or a proxy; nil after a response or a reconnection
 	rejectedAt time.Time // when a probe got that error
@@ -159,6 +163,12 @@ func (h health) afterProbeResponse(resp response) health {
 
 	if !resp.sent.After(h.lastResponse.sent) && h.silentSince.IsZero() {
 		return h // judge only the first response to a round, or one that ends a silence
+	}
+
+	// The silence includes any earlier probes that have timed out.
+	longSilence := !h.silentSince.IsZero() && resp.arrived.Sub(h.silentSince) >= maxQuickProbe
+	if longSilence || resp.took() >= maxQuickProbe {
+		h.slowAt = resp.arrived
 	}
 
 	h = h.withStrikesFor(resp)

@@ -244,6 +244,20 @@ func TestRules(t *testing.T) {
 			s.message.Backstopped = true
 			s.probe(2*time.Minute, time.Second, 0, 1, 2)
 		}, never, false},
+		{"login: long burst in which one probe is quick", 3, Login, timeout, func(s *scene) {
+			s.message.Backstopped = true
+			s.probe(90*time.Second, time.Second, 0, 1, 2)
+			quick(2 * time.Minute)(s)
+		}, never, false},
+		{"login: long burst in which probes time out", 3, Login, timeout, func(s *scene) {
+			s.message.Backstopped = true
+			s.round(90 * time.Second)
+			for _, route := range s.routes {
+				route.health = route.afterProbeEnd()
+			}
+			quick(2 * time.Minute)(s)
+		}, never, false},
+		{"login: dropped, with a long timeout", 3, Login, time.Hour, quick(time.Minute), time.Minute + ms, false},
 		{"login: burst that slows every probe", 3, Login, timeout, func(s *scene) {
 			s.probe(250*ms, 1500*ms, 0, 1, 2)
 			s.probe(2*time.Second, 500*ms, 0, 1, 2)

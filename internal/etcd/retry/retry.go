@@ -10,7 +10,8 @@
 //
 // A route is a connection to one endpoint. A probe is a read that shows whether its member
 // responds. A watchdog starts probes once an attempt is overdue, and decides when to resend. The
-// backstop is its last resort: one resend although the member responds to probes.
+// backstop is its last resort: one resend although the member responds to probes. Only a login can
+// get further ones, a minute apart.
 package retry
 
 import (
@@ -97,7 +98,7 @@ type request[T any] struct {
 	pending     int        // attempts that are in flight or whose outcome is unknown
 	tried       member.Tried
 	notEtcd     map[*member.Route]bool // see [request.ruleOut]
-	backstopped bool                   // already resent once for the backstop
+	backstopped bool                   // already resent for the backstop
 	lastErr     error                  // most recent transient error
 	result      *Result[T]             // nil until the request is finished
 }
@@ -280,7 +281,7 @@ func (r *request[T]) ruleOut(route *member.Route) (othersRemain bool) {
 }
 
 // resend sends the request again, and leaves the earlier attempt running. The flag reports that the
-// reason is package member's backstop, which applies only once to each request.
+// reason is package member's backstop.
 func (r *request[T]) resend(earlier member.Message, backstop bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
