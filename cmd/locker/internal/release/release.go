@@ -57,7 +57,9 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		maxWait = max(maxWait, longestWait(ttl))
 	}
 
-	restoreSignals := postponeSignals(maxWait)
+	// Until a key is about to change, a signal ends the program and leaves the holders alone.
+	restoreSignals := func() error { return nil }
+	beforeChange := sync.OnceFunc(func() { restoreSignals = postponeSignals(maxWait) })
 	defer func() {
 		signalErr := restoreSignals()
 		if err == nil {
@@ -65,7 +67,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		}
 	}()
 
-	tempLeases, err := evictAll(c, holders, maxWait)
+	tempLeases, err := evictAll(c, holders, maxWait, beforeChange)
 	if err != nil {
 		return err
 	}
@@ -89,10 +91,13 @@ const batchSize = 16
 
 // evictAll overwrites the keys of the holders that are unchanged since they were read, and returns
 // the temporary leases of the new keys. Each key lasts for at least maxWait after it was
-// overwritten. If all the holders have changed, evictAll returns a [HolderChangedError].
+// overwritten. If all the holders have changed, evictAll returns a [HolderChangedError]. It calls
+// beforeChange just before it changes each batch of keys.
 //
 // If etcd is out of space, evictAll deletes the keys instead.
-func evictAll(c *connect.Conn, holders []state.Holder, maxWait time.Duration) (tempLeases []int64, err error) {
+func evictAll(
+	c *connect.Conn, holders []state.Holder, maxWait time.Duration, beforeChange func(),
+) (tempLeases []int64, err error) {
 	// No one renews a temporary lease, so it covers its batch's overwrite and the wait, whose last
 	// pause can overrun maxWait by a second. It may expire during later batches, but its holders
 	// have stopped by then.
@@ -114,6 +119,7 @@ func evictAll(c *connect.Conn, holders []state.Holder, maxWait time.Duration) (t
 			op = func(key string) *pb.RequestOp { return keys.Put(key, value, tempLease) }
 		}
 
+		beforeChange()
 		changed, err := changeAll(c, batch, op)
 		if err != nil {
 			// Keys may be using the leases, so revoking them would free the lock too early.

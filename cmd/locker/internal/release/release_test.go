@@ -175,7 +175,7 @@ func TestEvictAll_ManyReadersOnASlowCluster(t *testing.T) {
 		var evicting sync.WaitGroup
 		defer evicting.Wait()
 		evicting.Go(func() {
-			_, err := evictAll(new(connect.Settings).NewConn(operator), holders, maxWait)
+			_, err := evictAll(new(connect.Settings).NewConn(operator), holders, maxWait, func() {})
 			assert.NoError(t, err)
 		})
 
@@ -193,6 +193,35 @@ func TestEvictAll_ManyReadersOnASlowCluster(t *testing.T) {
 				expired++
 			}
 		}
+	})
+}
+
+// Ctrl-C can cancel a release while it waits for its first lease, which is its first write, but not
+// once a key may have changed.
+func TestEvictAll_PointOfNoReturn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		holders := addReaders(t, server, 1)
+
+		var committed, grantedFirst atomic.Bool
+		check := func(
+			ctx context.Context, method string, req, reply any,
+			cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+		) error {
+			if grant, ok := req.(*pb.LeaseGrantRequest); ok && uint16(grant.ID) == keys.PlaceholderTag {
+				grantedFirst.Store(!committed.Load())
+			}
+			if isOverwrite(req) {
+				assert.True(t, committed.Load())
+			}
+			return invoke(ctx, method, req, reply, cc, opts...)
+		}
+		operator := interceptedClient(t, server, check)
+		defer operator.Close()
+
+		_, err := evictAll(new(connect.Settings).NewConn(operator), holders, time.Second, func() { committed.Store(true) })
+		require.NoError(t, err)
+		require.True(t, grantedFirst.Load())
 	})
 }
 
@@ -216,7 +245,7 @@ func TestEvictAll_StopsAtAnError(t *testing.T) {
 		operator := interceptedClient(t, server, deny)
 		defer operator.Close()
 
-		_, err := evictAll(new(connect.Settings).NewConn(operator), holders, time.Second)
+		_, err := evictAll(new(connect.Settings).NewConn(operator), holders, time.Second, func() {})
 		require.Equal(t, exit.NoPermission, exit.StatusOf(err))
 		require.EqualValues(t, batchSize, denied.Load())
 	})
@@ -232,13 +261,13 @@ func TestEvictAll_ChangedHolders(t *testing.T) {
 		for _, h := range holders[1:] {
 			server.Delete(h.Name)
 		}
-		_, err := evictAll(c, holders, time.Second)
+		_, err := evictAll(c, holders, time.Second, func() {})
 		require.NoError(t, err, "the first reader was unchanged")
 
 		before, err := server.Etcd().Leases(t.Context())
 		require.NoError(t, err)
 
-		_, err = evictAll(c, holders, time.Second)
+		_, err = evictAll(c, holders, time.Second, func() {})
 		require.Equal(t, exit.Busy, exit.StatusOf(err))
 		require.EqualError(t, err, "doc was not released because its holder has changed")
 
