@@ -125,9 +125,9 @@ func (u *user) doAll() {
 		done()
 		ran = true
 
-		cause := func() error { return u.doAllCauseLocked(ctx, names, began) }
 		var holds []*hold
 		for i, name := range names {
+			cause := func() error { return u.doAllCauseLocked(ctx, name, names, began) }
 			h := u.beginHold(name, value, tokens[i], ctx.Done(), cause)
 			holds = append(holds, h)
 		}
@@ -142,13 +142,22 @@ func (u *user) doAll() {
 	}
 }
 
-var errTakenAway = errors.New("one of several locks was taken away")
+var (
+	errTakenAway = errors.New("one of several locks was taken away")
+	errOtherLost = errors.New("another of several locks was lost")
+)
 
-// doAllCauseLocked returns why the context of a DoAll callback is done. Losing one lock cancels the
-// context for all of them, which must not count as a loss of the others.
-func (u *user) doAllCauseLocked(ctx context.Context, names []string, began time.Time) error {
+// doAllCauseLocked returns why a DoAll callback must stop using the named lock. Losing one lock
+// cancels the context for all of them, which must not count as a loss of the others.
+func (u *user) doAllCauseLocked(ctx context.Context, name string, names []string, began time.Time) error {
 	if ctx.Err() != nil && u.anyTakenAway(names, began) {
 		return errTakenAway
 	}
-	return context.Cause(ctx)
+
+	// With authentication, the locks can have different leases, of which only one may be lost.
+	cause := context.Cause(ctx)
+	if errors.Is(cause, locker.ErrLost) && locker.ReportFromContext(ctx, name).Held() {
+		return errOtherLost
+	}
+	return cause
 }
