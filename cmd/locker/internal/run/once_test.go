@@ -71,6 +71,7 @@ func TestRunOnce_KilledBySignal(t *testing.T) {
 			}
 			if frozen {
 				server.Freeze()
+				defer synctest.Wait() // the abandoned cleanup must finish before the server stops
 				defer server.Thaw()
 			}
 
