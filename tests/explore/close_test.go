@@ -143,17 +143,19 @@ var libraryFunc = regexp.MustCompile(`locker/internal/(etcd|holds|protocol|queue
 // inLibrary caches, for each program counter, whether its function matches libraryFunc.
 var inLibrary = map[uintptr]bool{}
 
+// goroutineRecords has room for far more goroutines than a history starts. The histories take turns
+// with it, because it is as large as everything else that one of them allocates.
+var goroutineRecords = make([]runtime.StackRecord, 1000)
+
 // checkGoroutines is called when the clients are closed, but their etcd connections are still open.
 // It can inspect the whole process because histories run one at a time.
 //
 // Guarantee: a client leaks no goroutines.
 func (h *history) checkGoroutines() {
-	const maxGoroutines = 1000
-	running := make([]runtime.StackRecord, maxGoroutines)
-	n, _ := runtime.GoroutineProfile(running)
+	n, _ := runtime.GoroutineProfile(goroutineRecords)
 
-	for i := range running[:n] {
-		if slices.ContainsFunc(running[i].Stack(), isInLibrary) {
+	for i := range goroutineRecords[:n] {
+		if slices.ContainsFunc(goroutineRecords[i].Stack(), isInLibrary) {
 			h.broken("a goroutine is still running after all clients were closed:\n%s", stacks())
 			return
 		}
