@@ -506,3 +506,19 @@ func requireKeyCount(t *testing.T, server *lockertest.Server, prefix string, wan
 	require.NoError(t, err)
 	require.Len(t, resp.Kvs, want, "keys under %s", prefix)
 }
+
+// newQuietClient returns a client whose requests take a roundTrip, and whose keepalives are much
+// further apart than its 5 s timeout.
+func newQuietClient(t *testing.T, server *lockertest.Server) locker.Client {
+	t.Helper()
+	config := server.Config()
+	config.DialOptions = append(config.DialOptions, delayRequests(roundTrip))
+
+	c, err := locker.NewFromConfig(context.Background(), config, 300)
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		c.Close()
+		time.Sleep(roundTrip) // for the requests in flight
+	})
+	return c
+}

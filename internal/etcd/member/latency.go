@@ -39,14 +39,37 @@ type responseTracker struct {
 	lastProbeResponse time.Time     // when a probe last got a response
 	lastLoginStart    time.Time     // when the most recent login began
 	lastErr           error         // most recent transient error; nil if etcd has responded since
+
+	inProgress int           // requests that have begun and not ended
+	silence    time.Duration // the result of [Set.Silence] as of silenceAt
+	silenceAt  time.Time
+}
+
+// BeginRequest records that the client is waiting for a response, until it calls [Set.EndRequest].
+func (r *responseTracker) BeginRequest() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.updateSilenceLocked()
+	r.inProgress++
+}
+
+// EndRequest records that a request has succeeded, failed or been canceled.
+func (r *responseTracker) EndRequest() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.updateSilenceLocked()
+	r.inProgress--
 }
 
 // Responded records that etcd has just responded.
 func (r *responseTracker) Responded() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	r.lastResponse = time.Now()
 	r.lastErr = nil
+	r.silence = 0
+	r.silenceAt = r.lastResponse
 }
 
 // probed records that a member has just responded to a probe. That doesn't show that the client's
@@ -101,6 +124,31 @@ func (r *responseTracker) SinceResponse() time.Duration {
 	return time.Since(r.lastResponse)
 }
 
+// Silence is like [Set.SinceResponse], but grows only while a request is in progress. Messages on
+// streams don't count as requests.
+func (r *responseTracker) Silence() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.updateSilenceLocked()
+	return r.silence
+}
+
+// updateSilenceLocked brings r.silence up to date.
+func (r *responseTracker) updateSilenceLocked() {
+	now := time.Now()
+	elapsed := now.Sub(r.silenceAt)
+	r.silenceAt = now
+
+	if r.inProgress > 0 {
+		r.silence += elapsed
+		return
+	}
+
+	// An idle client can't see an outage end, so the silence fades. It isn't simply reset, because
+	// the client is also idle for a moment between a request that timed out and the next one.
+	r.silence = max(0, r.silence-elapsed)
+}
+
 // LastErr returns the most recent transient error, or nil if etcd has responded since.
 func (r *responseTracker) LastErr() error {
 	r.mu.Lock()
@@ -108,13 +156,14 @@ func (r *responseTracker) LastErr() error {
 	return r.lastErr
 }
 
-// Unresponsive reports whether etcd has sent no response for much longer than its usual latency.
+// Unresponsive reports whether [Set.Silence] is much longer than etcd's usual latency.
 // The argument is when the caller began to wait; silence before that time doesn't count.
 func (r *responseTracker) Unresponsive(since time.Time) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	silence := min(time.Since(since), time.Since(r.lastResponse))
+	r.updateSilenceLocked()
+	silence := min(time.Since(since), r.silence)
 
 	// After a probe's response, the client sends nothing while it waits for the other members.
 	silence = min(silence, time.Since(r.lastProbeResponse)-minTolerance)

@@ -76,6 +76,9 @@ func Do[T any](limit Limit, s *Sender, send func(context.Context, *member.Route)
 	ctx, cancel := limit.Context()
 	defer cancel()
 
+	s.Members.BeginRequest()
+	defer s.Members.EndRequest()
+
 	r := &request[T]{Sender: s, ctx: ctx, cancel: cancel, send: send}
 	r.run(0) // no resends so far
 

@@ -444,19 +444,38 @@ func TestDelay_AfterAnElection(t *testing.T) {
 	})
 }
 
-// Responses take 30 ms. Even with only one sample, a gap of twice that doesn't count as
-// unresponsive.
+// Responses take 30 ms. Even with only one sample, waiting twice as long doesn't count as
+// unresponsive, and neither does being idle.
 func TestUnresponsive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sender := newSender(t)
 		Do(within(200*ms), sender, respondsAfter(30*ms, nil))
+		time.Sleep(time.Minute)
 
+		sender.Members.BeginRequest()
 		time.Sleep(60 * ms)
 		require.False(t, sender.Members.Unresponsive(time.Time{}))
 
 		time.Sleep(time.Second)
 		require.True(t, sender.Members.Unresponsive(time.Time{}))
 		require.False(t, sender.Members.Unresponsive(time.Now()))
+	})
+}
+
+// Silence adds up over requests that time out, until etcd responds or the client goes idle.
+func TestSilence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		sender := newSender(t)
+		Do(within(time.Second), sender, never)
+		Do(within(time.Second), sender, never)
+		require.Equal(t, 2*time.Second, sender.Members.Silence())
+
+		time.Sleep(time.Minute)
+		Do(within(time.Second), sender, never)
+		require.Equal(t, time.Second, sender.Members.Silence())
+
+		Do(within(time.Second), sender, respondsAfter(ms, nil))
+		require.Zero(t, sender.Members.Silence())
 	})
 }
 
