@@ -1,6 +1,7 @@
 package shard
 
 import (
+	"maps"
 	"slices"
 	"testing"
 	"time"
@@ -39,6 +40,19 @@ func view(replicas []keys.Replica, locked, workers []int) View {
 // acquiring returns v with a lock request in flight.
 func acquiring(v View) View {
 	v.Acquiring = true
+	return v
+}
+
+// paused returns v with an additional worker, which is paused.
+func paused(partition int, v View) View {
+	v.Workers = append(v.Workers, partition)
+	v.Paused = map[int]bool{partition: true}
+	return v
+}
+
+// healthy returns v with a worker that has been running for a while.
+func healthy(v View) View {
+	v.Healthy = true
 	return v
 }
 
@@ -124,6 +138,14 @@ func TestDecide(t *testing.T) {
 			{0, view(group(4, 4), []int{0, 2, 3}, span(0, 3)), wait},
 			{3 * s, view(group(4, 4), []int{0, 2, 3}, span(0, 3)), stop(1, 3)},
 		}},
+		{"a paused worker is not stopped, even while another replica has its lock", 1, 4, []step{
+			{0, paused(3, view(group(4, 4), span(0, 3), span(0, 2))), wait},
+			{3 * s, paused(3, view(group(4, 4), span(0, 3), span(0, 2))), stop(2)},
+		}},
+		{"only a healthy replica replaces a paused worker", 1, 4, []step{
+			{0, paused(1, view(group(4, 4), []int{0, 2}, []int{0})), wait},
+			{0, healthy(paused(1, view(group(4, 4), []int{0, 2}, []int{0}))), start(3)},
+		}},
 
 		{"partitions that stay free for a second are taken over", 1, 16, []step{
 			{0, view(four, span(0, 7), span(0, 3)), wait},
@@ -150,6 +172,20 @@ func TestDecide(t *testing.T) {
 			{s, view(group(4, 4), span(0, 1), span(0, 1)), start(2, 3)},
 			{s + 2*ttl - 1, view(group(4, 4), span(0, 3), span(0, 3)), wait},
 			{s + 2*ttl, view(group(4, 4), span(0, 3), span(0, 3)), stop(3, 2)},
+		}},
+		{"each takeover has its own two TTLs", 1, 4, []step{
+			{0, view(group(4, 4), []int{0, 1, 3}, span(0, 1)), wait},
+			{s, view(group(4, 4), []int{0, 1, 3}, span(0, 1)), start(2)},
+			{2 * s, view(group(4, 4), span(0, 3), span(0, 2)), wait},
+			{9 * s, view(group(4, 4), span(0, 2), span(0, 2)), wait},
+			{10 * s, view(group(4, 4), span(0, 2), span(0, 2)), start(3)},
+			{s + 2*ttl, view(group(4, 4), span(0, 3), span(0, 3)), Decision{Stop: []int{2}, Recheck: true}},
+			{10*s + 2*ttl, view(group(4, 4), span(0, 3), []int{0, 1, 3}), stop(3)},
+		}},
+		{"a takeover doesn't delay a new replica's share", 1, 4, []step{
+			{0, view(group(4, 4), span(0, 2), span(0, 2)), wait},
+			{s, view(group(4, 4), span(0, 2), span(0, 2)), start(3)},
+			{3 * s, view(group(4, 4), span(0, 3), span(0, 3)), Decision{Stop: []int{2}, Recheck: true}},
 		}},
 		{"a membership change cuts the two TTLs short", 1, 6, []step{
 			{0, view(group(6, 6, 6), span(0, 3), span(0, 1)), wait},
@@ -190,11 +226,14 @@ func TestDecide(t *testing.T) {
 
 			for _, step := range test.steps {
 				workers := slices.Clone(step.view.Workers)
+				before := b
+				keptUntil := maps.Clone(b.keptUntil)
 				var got Decision
 				b, got = b.Decide(began.Add(step.at), step.view)
 
 				require.Equal(t, step.want, got, "at %v", step.at)
 				require.Equal(t, workers, step.view.Workers, "Decide modified its input")
+				require.Equal(t, keptUntil, before.keptUntil, "Decide modified its receiver")
 			}
 		})
 	}
