@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcd/lease"
@@ -43,6 +44,9 @@ type loginCluster struct {
 
 	logins    atomic.Int64
 	passwords atomic.Int64 // the logins that make etcd check one
+
+	newestAuthToken  atomic.Pointer[string] // from the last successful login
+	expiredAuthToken atomic.Pointer[string] // if set, the servers reject requests with it
 }
 
 // newLoginCluster returns a cluster with a root user, in which authentication isn't enabled yet. It
@@ -76,7 +80,15 @@ func (c *loginCluster) interceptRequest(
 		syncutil.Sleep(ctx, time.Duration(c.loginTime.Load()))
 	}
 
+	sent := metadata.ValueFromIncomingContext(ctx, rpctypes.TokenFieldNameGRPC)
+	if expired := c.expiredAuthToken.Load(); expired != nil && slices.Contains(sent, *expired) {
+		return nil, rpctypes.ErrGRPCInvalidAuthToken
+	}
+
 	resp, err := handle(ctx, req)
+	if login, ok := resp.(*pb.AuthenticateResponse); ok && err == nil {
+		c.newestAuthToken.Store(&login.Token)
+	}
 	return resp, c.applyCertificate(err)
 }
 

@@ -239,6 +239,69 @@ func TestNewFromClient_ClientPerJob(t *testing.T) {
 	})
 }
 
+// If the etcd client and a running client both log in again, later clients start with the etcd
+// client's auth token, which the program keeps from expiring.
+func TestNewFromClient_PrefersTheProgramsAuthToken(t *testing.T) {
+	for _, first := range []string{"the program", "the client"} {
+		synctest.Test(t, func(t *testing.T) {
+			cluster := newLoginCluster(t, all...)
+			cluster.enableAuth()
+			running, etcd := cluster.fromClient(t.Context(), cluster.config(all...))
+			read := func() {
+				_, err := etcd.Get(t.Context(), "key")
+				require.NoError(t, err)
+			}
+
+			synctest.Wait()
+			cluster.ExpireTokens()
+			if first == "the program" {
+				read()
+			}
+			require.NoError(t, work(running))
+			require.NoError(t, running.Close())
+
+			cluster.expiredAuthToken.Store(cluster.newestAuthToken.Load())
+			read()
+			require.Zero(t, runJobs(t, cluster, etcd), "%s logged in first", first)
+		})
+	}
+}
+
+// An auth token is passed on only to clients of the user that it was issued to, even if the program
+// switches users while the login is in flight.
+func TestNewFromClient_UserChanges(t *testing.T) {
+	for _, switchesBack := range []string{"during the login", "after the login"} {
+		t.Run(switchesBack, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				cluster := newLoginCluster(t, all...)
+				cluster.enableAuth()
+
+				var etcd *clientv3.Client
+				config := intercepted(cluster.config(all...), func(rpc request.RPC) error {
+					login, ok := rpc.Request.(*pb.AuthenticateRequest)
+					if ok && login.Name == "guest" && switchesBack == "during the login" {
+						etcd.Username = "root"
+					}
+					return rpc.Send()
+				})
+				running, etcd := cluster.fromClient(t.Context(), config)
+				_, err := etcd.UserAdd(t.Context(), "guest", etcd.Password)
+				require.NoError(t, err)
+
+				synctest.Wait()
+				etcd.Username = "guest"
+				cluster.ExpireTokens()
+				_, err = running.Get("key")
+				require.ErrorIs(t, err, rpctypes.ErrPermissionDenied)
+				require.NoError(t, running.Close())
+
+				etcd.Username = "root"
+				require.Equal(t, 1, runJobs(t, cluster, etcd))
+			})
+		})
+	}
+}
+
 // A restored cluster never responds to the etcd client's auth token. A client starts anyway.
 func TestNewFromClient_AfterARestore(t *testing.T) {
 	for _, endpoints := range [][]string{{"a"}, all} {
