@@ -25,7 +25,7 @@ var (
 func NamespaceOf(cli *clientv3.Client) (prefix string, err error) {
 	for kv := reflect.ValueOf(cli.KV); !hasType(kv, plainKVType); kv = wrappedKV(kv) {
 		supported := hasType(kv, orderingKVType) || hasType(kv, namespaceKVType)
-		if !supported || kv.IsNil() {
+		if !supported || isNilPointer(kv.Interface()) {
 			return "", fmt.Errorf("locker: etcd client's KV (%T) includes an unsupported wrapper "+
 				"that locker would bypass: call NewFromClient before you set the wrapper, "+
 				"and use WithPrefix if it adds a prefix", cli.KV)
