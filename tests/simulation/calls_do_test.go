@@ -21,7 +21,7 @@ type callback struct {
 // newCallback returns a callback for a call that is being timed until done is called. The name may
 // be set later, once the key is known.
 func (u *user) newCallback(name, value string, done func()) *callback {
-	return &callback{user: u, name: name, value: value, done: done, releaseLimit: timeout}
+	return &callback{user: u, name: name, value: value, done: done, releaseLimit: u.timeout}
 }
 
 // run holds the lock for a while, and then starts timing its release.
@@ -92,7 +92,7 @@ func (u *user) tryDo() {
 	name, value := u.anyName(), u.value()+impatient
 
 	began := time.Now()
-	done := u.within("TryDo", u.client, timeout)
+	done := u.within("TryDo", u.client, u.timeout)
 	f := u.newCallback(name, value, done)
 	f.detachable = true
 
@@ -120,7 +120,7 @@ func (u *user) doAll() {
 
 	ran := false
 	began := time.Now()
-	done := u.within("DoAll", u.client, time.Until(u.deadline)+timeout)
+	done := u.within("DoAll", u.client, time.Until(u.deadline)+u.timeout)
 	err := u.client.DoAll(ctx, names, value, func(ctx context.Context, tokens []int64) error {
 		done()
 		ran = true
@@ -133,7 +133,7 @@ func (u *user) doAll() {
 		}
 		u.keep(ctx.Done())
 
-		done = u.releaseOnReturn(timeout, holds...)
+		done = u.releaseOnReturn(u.timeout, holds...)
 		return nil
 	})
 	done()

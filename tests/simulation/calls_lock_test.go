@@ -60,7 +60,7 @@ func (u *user) try(name, value string, quit chan bool) locker.Report {
 	if quit == nil && oneIn(u.rand, 2) {
 		r = u.tryLock(name, value)
 	} else {
-		done := u.within("Lock", u.client, timeout)
+		done := u.within("Lock", u.client, u.timeout)
 		r = u.client.Lock(name, value, quit)
 		done()
 	}
@@ -110,7 +110,7 @@ func (u *user) release(h *hold, r locker.Report, quit chan bool) {
 // lock was still held just before.
 func (u *user) unlock(h *hold, wasHeld bool, unlock func() error) {
 	c := unlockCall{began: time.Now(), wasHeld: wasHeld}
-	done := u.within("Unlock", u.client, timeout)
+	done := u.within("Unlock", u.client, u.timeout)
 	c.err = unlock()
 	done()
 

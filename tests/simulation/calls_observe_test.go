@@ -19,7 +19,7 @@ func (u *user) read() {
 	lookUp := pick(u.rand, u.valueFromGet, u.valueFromHolders)
 
 	began := time.Now()
-	done := u.within("a read", u.client, timeout)
+	done := u.within("a read", u.client, u.timeout)
 	value, err := lookUp(name)
 	done()
 

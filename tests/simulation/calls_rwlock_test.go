@@ -45,7 +45,7 @@ func (u *user) readOrWrite() {
 		defer cancel()
 		done = u.wait(ctx, c.mode, door)
 	} else {
-		done = u.within("a try to "+c.mode, u.client, timeout)
+		done = u.within("a try to "+c.mode, u.client, u.timeout)
 	}
 
 	if oneIn(u.rand, 2) {

@@ -33,7 +33,7 @@ func (u *user) trySlot(sem locker.Semaphore, names []string, value string) {
 	began := time.Now()
 
 	if oneIn(u.rand, 2) {
-		done := u.within("Semaphore.TryDo", u.client, timeout)
+		done := u.within("Semaphore.TryDo", u.client, u.timeout)
 		f := u.newCallback("", value, done)
 		ran, err := sem.TryDo(context.Background(), value, f.runWithSlot)
 		f.done()
@@ -43,7 +43,7 @@ func (u *user) trySlot(sem locker.Semaphore, names []string, value string) {
 		return
 	}
 
-	done := u.within("Semaphore.Lock", u.client, timeout)
+	done := u.within("Semaphore.Lock", u.client, u.timeout)
 	r := sem.Lock(context.Background(), value)
 	done()
 	u.checkSlotTry(names, value, began, r.Msg == locker.Success, r.Err)

@@ -144,7 +144,7 @@ func (u *user) beginCall(parent context.Context, method string) *call {
 	}
 
 	c := &call{method: method, ctx: ctx, began: time.Now()}
-	done := u.within(method, u.client, timeout)
+	done := u.within(method, u.client, u.timeout)
 	c.end = func() {
 		c.canceled = ctx.Err() != nil
 		cancel()

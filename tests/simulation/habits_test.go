@@ -24,6 +24,7 @@ var everyRW = flag.Bool("rw", false, "make the clients use a read-write lock in 
 type habits struct {
 	clients    int // the number of concurrent clients
 	ttl        time.Duration
+	timeout    time.Duration
 	names      int  // the number of locks
 	login      bool // the clients have a password, and the storm may enable authentication
 	restore    bool // the cluster is restored from backups
@@ -46,6 +47,7 @@ func chooseHabits(net *simnet.Network) habits {
 	h := habits{
 		clients: 2 + r.IntN(4),
 		ttl:     pick(r, 2*time.Second, 3*time.Second, 5*time.Second),
+		timeout: shortTimeout,
 		names:   1 + r.IntN(5),
 		login:   oneIn(r, 8) || *everyLogin,
 		restore: oneIn(r, 4),

@@ -25,7 +25,7 @@ func (s *simulation) checkOnTime(what string, c *client, took, limit time.Durati
 	}
 
 	late := took > limit+grace
-	outlastedClose := min(took, sinceClose) > timeout+grace
+	outlastedClose := min(took, sinceClose) > s.timeout+grace
 	if late || outlastedClose {
 		s.broken("%s on client %s took %v, including %v after Close", what, c.name, took, sinceClose)
 	}

@@ -211,7 +211,7 @@ func TestCheckMove_Janitor(t *testing.T) {
 	shared := 0
 	for after := time.Duration(0); after < 20*latency; after += latency / 20 {
 		synctest.Test(t, func(t *testing.T) {
-			s := newScripted(habits{ttl: 5 * time.Second, merges: true})
+			s := newScripted(habits{ttl: 5 * time.Second, timeout: shortTimeout, merges: true})
 			s.cluster = memetcd.New(memetcd.Config{Members: members, Committed: s.committed})
 			s.net = simnet.New(s.cluster, 1)
 			s.net.Granted = s.granted

@@ -79,7 +79,7 @@ func (u *user) checkFailureExplained(f failure) (ok bool) {
 	}
 
 	// A lagging member only delays a request, so it never explains a whole timeout.
-	gaveUpDuringLag := u.settled() && u.lagging && f.noAnswer() && f.waited < timeout
+	gaveUpDuringLag := u.settled() && u.lagging && f.noAnswer() && f.waited < u.timeout
 	if u.exempt(laggingMember, gaveUpDuringLag) {
 		return true
 	}
@@ -97,7 +97,7 @@ func (u *user) checkFailureExplained(f failure) (ok bool) {
 		return true
 	}
 
-	responseMayBeUnseen := delayed && f.noAnswer() && f.waited < timeout
+	responseMayBeUnseen := delayed && f.noAnswer() && f.waited < u.timeout
 	if u.exempt(delayedResponse, responseMayBeUnseen) {
 		return true
 	}

@@ -109,4 +109,4 @@ func (s *simulation) checkDetachedHandoff(l *lockState) {
 }
 
 // justRestored reports whether a call from before the last restore may still be running.
-func (s *simulation) justRestored() bool { return time.Since(s.restoredAt) < timeout }
+func (s *simulation) justRestored() bool { return time.Since(s.restoredAt) < s.timeout }

@@ -13,8 +13,8 @@ import (
 // A try-lock is rejected if it fails without an error, which claims that the lock is already held.
 // Any rejection is accepted if a backup was restored during the try-lock.
 
-// maxSilence is how long a client may reject try-locks after it last heard from etcd.
-const maxSilence = timeout + grace
+// maxSilence returns how long a client may reject try-locks after it last heard from etcd.
+func (s *simulation) maxSilence() time.Duration { return s.timeout + grace }
 
 // checkTry checks that a try-lock is rejected only if the lock was busy during the call. If etcd
 // cannot say whether it was, the result must be an error, which goes to [user.checkFailure]. It
@@ -35,7 +35,7 @@ func (u *user) checkTry(name, value string, began time.Time, acquired bool, err 
 		return // the client knows that without asking etcd
 	}
 	busy := l.wasBusy(began, value)
-	if busy && silence <= maxSilence {
+	if busy && silence <= u.maxSilence() {
 		return
 	}
 
@@ -76,7 +76,7 @@ func (u *user) checkSlotTry(names []string, value string, began time.Time, acqui
 		switch {
 		case !busy:
 			u.broken("client %s was told that every slot is held, but %s was free", u.client.name, name)
-		case silence > maxSilence:
+		case silence > u.maxSilence():
 			u.broken("client %s was told that every slot is held, but has not heard from etcd for %v",
 				u.client.name, silence)
 		}
@@ -149,7 +149,7 @@ func (s *simulation) keyWasInTheWay(c rwCall) bool {
 // an external writer removed it before any caller had acquired it.
 func (u *user) lostUnclaimedDoor(then time.Time) bool {
 	return slices.ContainsFunc(u.lock(door).versions, func(v *version) bool {
-		justWritten := u.ownerOf(v) == u.client.name && then.Sub(v.began) < timeout
+		justWritten := u.ownerOf(v) == u.client.name && then.Sub(v.began) < u.timeout
 		return justWritten && v.excused && !v.claimed()
 	})
 }
@@ -164,7 +164,7 @@ type rejection struct {
 // checkRejections applies [simulation.checkRaceHadWinner] to each rejection two timeouts later,
 // when all the calls that overlapped it have returned.
 func (s *simulation) checkRejections() {
-	const due = 2 * timeout
+	due := 2 * s.timeout
 
 	rejected := map[string]bool{}
 	for _, r := range s.rejections {
@@ -270,7 +270,7 @@ func TestCheckRejections(t *testing.T) {
 	} {
 		t.Run(test.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s := newScripted(habits{})
+				s := newScripted(habits{timeout: shortTimeout})
 				at := func(ms time.Duration) time.Time { return s.start.Add(ms * time.Millisecond) }
 				put := func(key string, v *version) { s.lock(key).versions = append(s.lock(key).versions, v) }
 				put(readers+"holder", &version{value: "holder", began: at(0), ended: at(test.heldUntil), hold: &hold{}})
@@ -293,7 +293,7 @@ func TestCheckRejections(t *testing.T) {
 					s.rejections = append(s.rejections, r)
 				}
 
-				time.Sleep(2*timeout + time.Second)
+				time.Sleep(2*s.timeout + time.Second)
 				s.checkRejections()
 				require.Len(t, s.violations, test.broken)
 			})
