@@ -23,6 +23,9 @@ var detachTTLs = []time.Duration{
 func (u *user) detach(ctx context.Context, h *hold, r locker.Report) {
 	name := h.lock.name
 	ttl := pick(u.rand, detachTTLs...)
+	if u.quiet { // no operator frees an abandoned lock, so it has to expire
+		ttl = quietTTL(u.rand)
+	}
 	d := &detachment{client: u.client, from: h.version, began: time.Now()}
 	c := u.beginCall(ctx, "Detach")
 

@@ -16,6 +16,7 @@ type callback struct {
 	releaseLimit time.Duration // how long the release may take
 	detachable   bool
 	ran          bool
+	calledDetach bool
 }
 
 // newCallback returns a callback for a call that is being timed until done is called. The name may
@@ -35,6 +36,7 @@ func (f *callback) run(ctx context.Context, token int64) error {
 	f.keepOrYield(h, r, ctx.Done())
 
 	if f.detachable && f.detaches && oneIn(f.rand, 4) {
+		f.calledDetach = true
 		f.detach(ctx, h, r)
 		f.done = f.within("the return", f.client, f.releaseLimit)
 		return nil
@@ -84,7 +86,9 @@ func (u *user) do(method string, do doFunc) {
 	f.done()
 	if !f.ran {
 		u.checkFailure(began, err, name)
+		return
 	}
+	f.checkQuietReturn(method, err)
 }
 
 // tryDo holds a lock with TryDo.
@@ -100,7 +104,9 @@ func (u *user) tryDo() {
 	f.done()
 	if !ran {
 		u.checkTry(name, value, began, ran, err)
+		return
 	}
+	f.checkQuietReturn("TryDo", err)
 }
 
 // doAll holds two or three locks with DoAll, if there are that many.
@@ -139,7 +145,9 @@ func (u *user) doAll() {
 	done()
 	if !ran {
 		u.checkFailure(began, err, names...)
+		return
 	}
+	u.checkQuietCall("DoAll", err)
 }
 
 var (

@@ -95,10 +95,13 @@ func (u *user) release(h *hold, r locker.Report, quit chan bool) {
 	u.mu.Unlock()
 	defer u.endRelease(h)
 
+	// Unlocking a reader's key by name releases all readers that share it, whose calls then fail.
+	mayUseName := !u.quiet || !isReader(h.lock.name)
+
 	switch {
 	case quit != nil && oneIn(u.rand, 2):
 		u.quit(h, r, quit)
-	case held && oneIn(u.rand, 2):
+	case held && mayUseName && oneIn(u.rand, 2):
 		// The name of a lost lock could refer to another goroutine's later acquisition.
 		u.unlock(h, held, func() error { return u.client.Unlock(h.lock.name, nil) })
 	default:
@@ -113,6 +116,7 @@ func (u *user) unlock(h *hold, wasHeld bool, unlock func() error) {
 	done := u.within("Unlock", u.client, u.timeout)
 	c.err = unlock()
 	done()
+	u.checkQuietCall("Unlock", c.err)
 
 	u.mu.Lock()
 	defer u.mu.Unlock()

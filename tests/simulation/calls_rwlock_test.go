@@ -72,7 +72,9 @@ func (u *user) doRW(ctx context.Context, lock locker.RWLock, c rwCall, done func
 	f.done()
 	if !f.ran {
 		u.rwFailed(c, err)
+		return
 	}
+	f.checkQuietReturn(c.mode, err)
 }
 
 // holdRW holds the read-write lock with LockWait or Lock. done stops timing the acquisition.

@@ -39,7 +39,9 @@ func (u *user) trySlot(sem locker.Semaphore, names []string, value string) {
 		f.done()
 		if !ran {
 			u.checkSlotTry(names, value, began, ran, err)
+			return
 		}
+		f.checkQuietReturn("Semaphore.TryDo", err)
 		return
 	}
 
@@ -63,7 +65,9 @@ func (u *user) awaitSlot(sem locker.Semaphore, names []string, value string) {
 		f.done()
 		if !f.ran {
 			u.checkFailure(began, err, names...)
+			return
 		}
+		f.checkQuietReturn("Semaphore.Do", err)
 		return
 	}
 

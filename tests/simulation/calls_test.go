@@ -26,9 +26,14 @@ type user struct {
 
 // act pauses, and then performs one random operation.
 func (u *user) act() {
-	pause := upTo(u.rand, u.client.pause)
+	pause := u.duration(u.client.pause)
 	if u.client.together {
 		pause = u.untilNext(u.client.pause)
+	}
+	if u.quiet && oneIn(u.rand, 2) {
+		// Start on a shared tick, but up to a few round trips late, so that this call's timers fire
+		// while another call's requests are in flight.
+		pause = u.untilNext(u.client.pause) + upTo(u.rand, 3*(u.client.roundTrip()+maxJitter))
 	}
 	time.Sleep(pause)
 	u.client.link.AwaitThaw()
@@ -48,7 +53,12 @@ func (u *user) act() {
 
 // usePlainLock acquires or observes a plain lock in a random way.
 func (u *user) usePlainLock() {
-	switch n := u.rand.IntN(20); {
+	n := u.rand.IntN(20)
+	if u.quiet { // there are few calls, so favor the rarer kinds
+		n = max(n, u.rand.IntN(20))
+	}
+
+	switch {
 	case n < 12 || u.hasty || u.client.together:
 		u.hold()
 	case n < 14:
@@ -68,6 +78,14 @@ func (u *user) usePlainLock() {
 	default:
 		u.shareQuit()
 	}
+}
+
+// duration returns a random duration up to limit, for a pause, a wait or a piece of work.
+func (u *user) duration(limit time.Duration) time.Duration {
+	if u.quiet {
+		return oftenRound(u.rand, limit)
+	}
+	return upTo(u.rand, limit)
 }
 
 // untilNext returns the time until the simulation's age is next a multiple of the period.
@@ -93,7 +111,7 @@ func (u *user) anyName() string {
 func (u *user) patience() (context.Context, context.CancelFunc) {
 	patience := u.client.patience
 	if !u.hasty {
-		patience = upTo(u.rand, patience)
+		patience = u.duration(patience)
 	}
 	u.deadline = time.Now().Add(patience)
 
@@ -155,9 +173,9 @@ func (u *user) beginCall(parent context.Context, method string) *call {
 
 // keep holds a lock for a random time, or until done is closed.
 func (u *user) keep(done <-chan struct{}) {
-	term := upTo(u.rand, u.client.term)
+	term := u.duration(u.client.term)
 	if oneIn(u.rand, 10) && !u.deaf {
-		term = upTo(u.rand, 2*u.ttl)
+		term = u.duration(2 * u.ttl)
 	}
 
 	select {

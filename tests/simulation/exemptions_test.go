@@ -90,6 +90,8 @@ var (
 		"an acquisition with a short deadline can time out before the client switches members")
 	beforeFirstProbe = newExemption("before the first probe", documentedIn("docs/limits.md"),
 		"a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
+	deadlineInElection = newExemption("deadline in an election", documentedIn("ErrNoAnswer"),
+		"a wait in a quiet seed reaches its own deadline while an election holds up its request")
 	delayedResponse = newExemption("delayed response", modelFact,
 		"a delayed goroutine may not have seen etcd's response when its context is done")
 	delayedNotice = newExemption("delayed notice", modelFact,

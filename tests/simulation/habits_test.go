@@ -39,6 +39,8 @@ type habits struct {
 	yields     bool // some holders keep their locks until Contended is closed
 	duplicates int  // in the storm, etcd applies one write in this many after its retry; 0 means none
 	merges     bool // the clients merge every group commit, as they otherwise do only under heavy load
+	quiet      bool // the clients are mostly idle, and there is no storm
+	elections  bool // a quiet seed has an occasional etcd leader election
 }
 
 // chooseHabits returns the habits for the network's seed.
@@ -83,6 +85,24 @@ func chooseHabits(net *simnet.Network) habits {
 	return h
 }
 
+// chooseQuietHabits is like [chooseHabits], for a quiet seed.
+func chooseQuietHabits(net *simnet.Network) habits {
+	r := net.Rand("habits")
+	return habits{
+		clients:   pick(r, 1, 1, 2, 3),
+		ttl:       quietTTL(r),
+		timeout:   quietTimeout,
+		names:     pick(r, 1, 1, 2, 3),
+		login:     oneIn(r, 8) || *everyLogin,
+		slots:     pick(r, 0, 0, 1, 2),
+		rw:        oneIn(r, 2),
+		detaches:  oneIn(r, 3) || *everyDetach,
+		yields:    oneIn(r, 3) || *everyDetach,
+		quiet:     true,
+		elections: oneIn(r, 2),
+	}
+}
+
 // traits describe how a client uses locks.
 type traits struct {
 	users    int           // the number of goroutines
@@ -105,6 +125,17 @@ func (s *simulation) traitsOf(i int) traits {
 	r := s.net.Rand("traits", i)
 
 	switch {
+	case s.quiet:
+		return traits{
+			users:    pick(r, 1, 2, 2, 3, 3),
+			tries:    5,
+			steady:   true,
+			latency:  pick(r, 0, 5*time.Millisecond, 30*time.Millisecond),
+			pause:    pick(r, 5*time.Second, 20*time.Second, 2*time.Minute),
+			patience: pick(r, time.Minute, 10*time.Minute),
+			term:     pick(r, 10*time.Second, 30*time.Second, 2*time.Minute),
+		}
+
 	case s.hasty:
 		t := traits{
 			users:    4,

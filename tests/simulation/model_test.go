@@ -43,6 +43,7 @@ type model struct {
 	revived     map[string]bool // the values of the queue entries that restores have brought back
 	misledUntil time.Time       // how long clients may rely on a deposed leader's keepalive responses
 	rotatedAt   time.Time       // when the password was last changed
+	electionAt  time.Time       // when the latest election of a quiet seed began
 
 	// The read-write lock.
 	writerToken int64          // the highest token of any writer
@@ -101,6 +102,14 @@ func (s *simulation) externally(what string, do func()) {
 	s.mu.Lock()
 	s.external = false
 	s.mu.Unlock()
+}
+
+// beginElection records that etcd is about to lose its leader in a quiet seed. It locks s.mu.
+func (s *simulation) beginElection(outage time.Duration) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.electionAt = time.Now()
+	s.note("etcd has no leader for %v", outage)
 }
 
 // granted records the owner of a lease. It locks s.mu.

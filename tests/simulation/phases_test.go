@@ -45,6 +45,9 @@ func (s *simulation) reliable() bool { return s.settled() && s.slack() == 0 }
 // recoveryTime returns how long the effects of the storm may last. That is more than a TTL, because
 // a restore brings back the leases of clients that have exited, and a new etcd leader extends them.
 func (s *simulation) recoveryTime() time.Duration {
+	if s.quiet { // there was no storm
+		return 0
+	}
 	if s.deaf { // these seeds lose responses, but never delay a message
 		return time.Second
 	}
@@ -64,6 +67,9 @@ func (s *simulation) recoveryTime() time.Duration {
 
 // slack returns the extra time that timing rules allow for the faults that continue in the calm.
 func (s *simulation) slack() time.Duration {
+	if s.elections {
+		return electionSlack
+	}
 	if s.gentle { // etcd has no leader for up to half the TTL
 		return s.ttl/2 + time.Second
 	}

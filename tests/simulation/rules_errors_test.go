@@ -25,6 +25,9 @@ func (u *user) interruptedByClose(err error) bool {
 	return errors.Is(err, locker.ErrClosed) && !u.client.open()
 }
 
+// pastDeadline reports whether the current operation has a deadline, and has reached it.
+func (u *user) pastDeadline() bool { return !u.deadline.IsZero() && !time.Now().Before(u.deadline) }
+
 // A failure is an acquisition that returned an error.
 type failure struct {
 	names     []string // the keys that the call could have acquired
@@ -66,7 +69,43 @@ func (u *user) checkFailure(began time.Time, err error, names ...string) {
 	}
 	explained := u.checkFailureExplained(f)
 	if explained {
+		u.checkQuietWait(f)
 		u.checkTimeoutBlamesHolder(f)
+	}
+}
+
+// checkQuietWait checks that in a quiet seed, a wait doesn't fail before its deadline.
+func (u *user) checkQuietWait(f failure) {
+	if left := time.Until(u.deadline); u.quiet && left > 0 {
+		u.broken("client %s stopped waiting for %s with %v left: %v", u.client.name, f.locks(), left, f.err)
+	}
+}
+
+// checkQuietCall checks that in a quiet seed, Unlock or a call that has run its callback fails only
+// because its deadline has passed or its client is closed. It locks u.mu.
+func (u *user) checkQuietCall(method string, err error) {
+	u.mu.Lock()
+	closed := u.interruptedByClose(err)
+	u.mu.Unlock()
+
+	expired := u.pastDeadline() && errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, locker.ErrNoAnswer)
+	if !closed && !expired {
+		u.checkQuietSuccess(method, u.client, err)
+	}
+}
+
+// checkQuietReturn applies [user.checkQuietCall] to the call that ran f. It locks f.mu.
+func (f *callback) checkQuietReturn(method string, err error) {
+	if f.calledDetach && errors.Is(err, locker.ErrNotHeld) {
+		return // a canceled Detach releases the lock
+	}
+	f.checkQuietCall(method, err)
+}
+
+// checkQuietSuccess checks that a call succeeds in a quiet seed. It locks s.mu.
+func (s *simulation) checkQuietSuccess(method string, c *client, err error) {
+	if s.quiet && err != nil {
+		s.fail("client %s: %s failed although etcd is responding: %v", c.name, method, err)
 	}
 }
 
@@ -81,6 +120,11 @@ func (u *user) checkFailureExplained(f failure) (ok bool) {
 	// A lagging member only delays a request, so it never explains a whole timeout.
 	gaveUpDuringLag := u.settled() && u.lagging && f.noAnswer() && f.waited < u.timeout
 	if u.exempt(laggingMember, gaveUpDuringLag) {
+		return true
+	}
+
+	gaveUpDuringElection := f.noAnswer() && u.pastDeadline() && time.Since(u.electionAt) <= electionSlack
+	if u.exempt(deadlineInElection, gaveUpDuringElection) {
 		return true
 	}
 
