@@ -110,6 +110,13 @@ func (s *jobs) checkRanUntilCanceled(ctx context.Context, method, replica string
 	}
 }
 
+// checkQuietSuccess checks that a call succeeds in a quiet seed. It locks s.mu.
+func (s *jobs) checkQuietSuccess(method, replica string, err error) {
+	if s.quiet && err != nil {
+		s.fail("%s on replica %s failed although etcd is responding: %v", method, replica, err)
+	}
+}
+
 // checkCalm applies the rules for the ticks between from and to, when the replicas had settled. It
 // locks s.mu.
 func (s *jobs) checkCalm(from, to time.Time) {
@@ -171,8 +178,13 @@ func (s *jobs) skipped(j *job, tick time.Time) bool {
 // checkPunctual checks that while etcd is responding, a run starts within [maxStartDelay] of its
 // tick.
 func (s *jobs) checkPunctual(j *job, from time.Time) {
+	limit := maxStartDelay
+	if s.elections {
+		limit += electionSlack
+	}
+
 	for _, run := range j.done {
-		if run.tick.After(from) && run.began.Sub(run.tick) > maxStartDelay {
+		if run.tick.After(from) && run.began.Sub(run.tick) > limit {
 			s.broken("%s at %s did not run until %s although etcd is responding",
 				j.name, clockTime(run.tick), clockTime(run.began))
 		}

@@ -1,5 +1,12 @@
 package simulation
 
+import "time"
+
+// rebalanceTime returns how long a replica may take to get its share back once its workers have
+// stopped failing. The others offer the partitions back after two TTLs, and a worker backs off for
+// up to a minute.
+func (s *jobs) rebalanceTime() time.Duration { return 2*s.ttl + time.Minute }
+
 // checkWorksAlone checks that a replica starts on a partition only after the previous worker has
 // returned or been told to stop. It reports whether the rule holds.
 func (s *jobs) checkWorksAlone(partition int, previous, w *shareWorker) (ok bool) {
@@ -30,36 +37,37 @@ func (w *shareWorker) staleAfter(previous *shareWorker) bool {
 }
 
 // checkStable checks that Share rebalances only when a replica joins or leaves: no worker may start
-// once the shares have settled.
+// once the shares have settled, except to retry a poisoned partition.
 func (s *jobs) checkStable(partition int, previous, w *shareWorker) {
-	if s.shares.settled {
+	if s.shares.settled && !s.isPoisoned(partition) {
 		s.broken("partition %d moved from replica %s to %s although no replica joined or left",
 			partition, previous.by, w.by)
 	}
 }
 
-// checkCovered checks that every partition has a worker, unless it is suspended after a panic; see
-// [jobs.seal]. It returns how many partitions each replica works on, and how many are sealed.
-func (s *jobs) checkCovered(owners [partitions]string) (counts map[string]int, sealed int) {
+// checkCovered checks that every partition has a worker, unless it is poisoned or is suspended
+// after a panic; see [jobs.seal]. It returns how many partitions each replica works on, and how
+// many are unusable for those reasons.
+func (s *jobs) checkCovered(owners [partitions]string) (counts map[string]int, unusable int) {
 	counts = map[string]int{}
 	for partition, w := range s.shares.workers {
 		stillSealed := w != nil && w.panicked && owners[partition] == w.by
 		switch {
-		case stillSealed:
-			sealed++
+		case stillSealed, s.isPoisoned(partition):
+			unusable++
 		case w.live():
 			counts[w.by]++
 		default:
 			s.broken("no replica is working on partition %d", partition)
 		}
 	}
-	return counts, sealed
+	return counts, unusable
 }
 
-// checkBalanced checks that the replicas' partition counts differ by at most one. A sealed
+// checkBalanced checks that the replicas' partition counts differ by at most one. An unusable
 // partition has no worker, so each one lowers the minimum share by one.
-func (s *jobs) checkBalanced(counts map[string]int, sealed int) {
-	minShare := partitions/s.replicas - sealed
+func (s *jobs) checkBalanced(counts map[string]int, unusable int) {
+	minShare := partitions/s.replicas - unusable
 	maxShare := (partitions + s.replicas - 1) / s.replicas // rounded up
 	for replica, n := range counts {
 		if n < minShare || n > maxShare {
