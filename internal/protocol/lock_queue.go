@@ -47,8 +47,8 @@ func (l oneLock) pick(e *queue.Entry, _ holds.Want) (lock *mvccpb.KeyValue, fits
 }
 
 func (l oneLock) execute(
-	e *queue.Entry, r holds.Reservation, step queue.Step, lock *mvccpb.KeyValue, value string,
+	e *queue.Entry, r holds.Reservation, step queue.Step, lock *mvccpb.KeyValue, want holds.Want,
 ) (result, time.Duration) {
-	token, pause, err := e.Execute(l.open, step, lock, value)
+	token, pause, err := e.Execute(l.open, step, lock, want)
 	return resultOf(holds.Grant{Reservation: r, Lease: e.Lease}, token, err), pause
 }
