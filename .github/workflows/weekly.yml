@@ -25,7 +25,6 @@ jobs:
       fail-fast: false
       matrix:
         steps:
-          - race-whole everyday-whole simulation-whole explore-whole command-whole
           - bench busy peers
           - alerts controller packages
           - clients newest

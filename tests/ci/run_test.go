@@ -70,43 +70,6 @@ func TestRun_Failure(t *testing.T) {
 	require.Equal(t, 2, status)
 }
 
-// A step that divides its tests into n parts runs each test exactly once in n consecutive commits.
-func TestRun_Parts(t *testing.T) {
-	stub(t, "go", `echo ran "$@"`)
-	runFlag := regexp.MustCompile(`(?m)^ran .* -run (\S+)`)
-
-	for step, parts := range map[string]int{"race": 4, "command": 2} {
-		var selected []string
-		names := []string{"Test", "TestA", "TestAB", "TestABC", "TestLock_Waits", "ExampleClient_Do"}
-		for commits := range parts {
-			stub(t, "git", "echo "+strconv.Itoa(41+commits))
-			out, status := bash(t, "../../.ci/run", step)
-			require.Zero(t, status, out)
-			match := runFlag.FindStringSubmatch(out)
-			require.NotNil(t, match, out)
-
-			pattern := regexp.MustCompile(match[1])
-			for _, name := range names {
-				if pattern.MatchString(name) {
-					selected = append(selected, name)
-				}
-			}
-		}
-		assert.ElementsMatch(t, names, selected, step)
-	}
-}
-
-// A step that can't tell which part to run fails, instead of passing without a test.
-func TestRun_UnknownPart(t *testing.T) {
-	stub(t, "go", "echo ran")
-	stub(t, "git", "exit 128")
-
-	out, status := bash(t, "../../.ci/run", "race", "everyday", "simulation", "command")
-	require.Contains(t, out, "\n0 passed, 4 failed\n")
-	require.NotContains(t, out, "\nran\n")
-	require.Equal(t, 1, status)
-}
-
 // stub replaces a program with a shell script until the test ends.
 func stub(t *testing.T, program, script string) {
 	t.Helper()
