@@ -39,7 +39,6 @@ var (
 	full = flag.Bool("full", false, "on real etcd, run every call and command in every situation, with a password, with a certificate and without authentication")
 	only = flag.String("commands", "", "on real etcd, run exactly the commands that match this `regexp`, to find the one that etcd complains about")
 	rows = flag.String("calls", "", "run exactly the calls that match this `regexp`, in every situation")
-	half = flag.Uint("half", 0, "if this `number` is not 0, run half of TestVirtual's cells and half of TestReal's failures; odd and even numbers select opposite halves")
 )
 
 const (
@@ -57,11 +56,9 @@ func TestMain(m *testing.M) {
 }
 
 func TestVirtual(t *testing.T) {
-	for row, situation := range situations {
-		for column, setup := range virtualSetups(situation) {
-			// With -half, the TTLs alternate like the squares of a checkerboard, so every situation
-			// still meets both.
-			for _, ttl := range halfOf(ttls, row+column) {
+	for _, situation := range situations {
+		for _, setup := range virtualSetups(situation) {
+			for _, ttl := range ttls {
 				t.Run(fmt.Sprintf("%s/%s/%v", situation.name, setup.name, ttl), func(t *testing.T) {
 					t.Parallel()
 					simnet.Replay(t.Name(), *seed, func() {
@@ -71,21 +68,6 @@ func TestVirtual(t *testing.T) {
 			}
 		}
 	}
-}
-
-// halfOf returns every other element, as -half selects, or all of them without that flag. Adding 1
-// to the offset selects the opposite half.
-func halfOf[T any](all []T, offset int) (selected []T) {
-	if *half == 0 {
-		return all
-	}
-
-	for i, element := range all {
-		if (i+offset+int(*half))%2 == 0 {
-			selected = append(selected, element)
-		}
-	}
-	return selected
 }
 
 func testCell(t *testing.T, situation situation, setup setup, ttl time.Duration) {
@@ -134,7 +116,7 @@ func TestReal(t *testing.T) {
 	if *full {
 		clusters = 2 // each one gets several times as many trials
 	}
-	runAll(halfOf(failures, 0 /* offset */), clusters)
+	runAll(failures, clusters)
 }
 
 // newRandom returns a random source that depends only on -seed and the salt.
