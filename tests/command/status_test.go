@@ -97,3 +97,31 @@ func TestStatus(t *testing.T) {
 		})
 	}
 }
+
+// A command that SIGSTOP has paused is not finished: it keeps its lock, still gets signals, and
+// determines the exit status. macOS and the BSDs report this stop differently from Linux.
+func TestStatus_PausedCommand(t *testing.T) {
+	t.Parallel()
+	for _, flag := range []string{"-leave-running=false", "-leave-running"} {
+		t.Run(flag, func(t *testing.T) {
+			t.Parallel()
+			l := newLife(t)
+			name := etcdtest.NewName()
+			p := start(t, machines, "run", flag, name, "--", "sh", "-c",
+				"trap 'exit 3' USR1; "+l.script()+"while :; do sleep 0.05; done")
+			l.awaitStart(t)
+			t.Cleanup(func() {
+				if t.Failed() { // the guard may be gone, and l needs /proc to find the shell
+					unix.Kill(l.shell, unix.SIGKILL)
+				}
+			})
+
+			require.NoError(t, unix.Kill(l.shell, unix.SIGSTOP))
+			expectStatus(t, exitBusy, "run", "-wait", "5s", name, "--", "true")
+
+			require.NoError(t, unix.Kill(l.shell, unix.SIGCONT))
+			p.signal(t, unix.SIGUSR1)
+			require.Equal(t, 3, p.status(t))
+		})
+	}
+}

@@ -94,7 +94,10 @@ func (c *child) reap() (allGone bool) {
 
 // recordStatus records that the command has stopped or exited.
 func (c *child) recordStatus(status unix.WaitStatus) {
-	if status.Stopped() {
+	// Avoid status.Stopped, which on macOS and the BSDs is false after SIGSTOP. StopSignal is then
+	// -1, which resume ignores just like SIGSTOP.
+	stopped := !status.Exited() && !status.Signaled()
+	if stopped {
 		c.stopSignal = status.StopSignal()
 		return
 	}
