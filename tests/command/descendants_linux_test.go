@@ -170,20 +170,35 @@ func TestDescendants_LeaveRunningWithAPausedGuard(t *testing.T) {
 	require.Equal(t, exitLost, p.status(t))
 }
 
-// The message about terminated processes doesn't recommend -leave-running to someone who passed it.
+// A request to exit ends the grace period of the processes that outlive the command, whether it
+// comes before or after the command exits. The message about them doesn't recommend -leave-running
+// to someone who passed it.
 func TestDescendants_LeaveRunningInAPartition(t *testing.T) {
 	t.Parallel()
-	network := etcdtest.NewNetwork(t, machines)
-	script := `(trap "" TERM; echo ready; exec sleep 300) & wait`
-	p := start(t, network.Endpoints(), "run", "-ttl", "8s", "-leave-running", etcdtest.NewName(), "--",
-		"bash", "-c", script)
-	p.awaitOutput(t, "ready")
+	for when, onTerm := range map[string]string{"before": "trap - TERM; echo told", "after": "echo told; exit"} {
+		t.Run(when, func(t *testing.T) {
+			t.Parallel()
+			network := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			script := l.script() + `trap "$0" TERM; (trap "" TERM; echo ready; exec sleep 300) & wait; wait`
+			p := start(t, network.Endpoints(), "run", "-ttl", "8s", "-leave-running", etcdtest.NewName(), "--",
+				"bash", "-c", script, onTerm)
+			l.awaitStart(t)
+			p.awaitOutput(t, "ready")
 
-	network.Swallow()
+			network.Swallow()
+			p.awaitOutput(t, "told")
+			if when == "after" {
+				etcdtest.EventuallyWithin(t, soon, "the command has exited", func() bool {
+					return unix.Kill(l.shell, 0) == unix.ESRCH
+				})
+			}
+			p.signal(t, unix.SIGTERM)
 
-	p.awaitOutput(t, "(sleep)")
-	require.Regexp(t, `that the command left running: \d+ \(sleep\)\n`, p.output.String())
-	require.Equal(t, exitLost, p.status(t))
+			require.Equal(t, exitLost, p.status(t))
+			require.Regexp(t, `that the command left running: \d+ \(sleep\)\n`, p.all(t))
+		})
+	}
 }
 
 // In many containers, PID 1 doesn't reap orphans. The resulting zombies don't delay `locker run`.

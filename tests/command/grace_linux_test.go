@@ -4,6 +4,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -78,4 +79,44 @@ func TestGrace_NoReprieve(t *testing.T) {
 	l.awaitExit(t)
 	require.Equal(t, exitLost, p.status(t))
 	require.Contains(t, p.all(t), "not renewed in time")
+}
+
+// A program gets one SIGTERM and the grace period, even if the shell that started it exits
+// immediately. It is still killed before another client can acquire the lock.
+func TestGrace_BehindAShell(t *testing.T) {
+	t.Parallel()
+
+	// The program needs longer to save its work than a process that is left behind would get, and
+	// then never exits.
+	const service = `trap 'echo told; told=1' TERM; echo ready
+		until [ "$told" ]; do sleep 0.05; done
+		sleep 2 && echo saved; sleep 300`
+
+	for how, c := range map[string]struct{ flags, script string }{
+		"a list":                   {script: `sh -c "$0" && true`},
+		"a pipeline":               {script: `true | sh -c "$0"`},
+		"a separate process group": {script: `set -m; sh -c "$0" & wait`},
+		"a separate session":       {script: `setsid sh -c "$0" && true`},
+		"a trap":                   {script: `trap 'exit 143' TERM; sh -c "$0" & wait`},
+		"-leave-running":           {flags: "-leave-running", script: `sh -c "$0" && true`},
+	} {
+		t.Run(how, func(t *testing.T) {
+			t.Parallel()
+			network := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			name := etcdtest.NewName()
+			args := strings.Fields("run -ttl 10s -grace 4s " + c.flags)
+			args = append(args, name, "--", "bash", "-c", l.script()+c.script, service)
+			p := start(t, network.Endpoints(), args...)
+			p.awaitOutput(t, "ready")
+			overlap := rival(t, name, l)
+
+			network.Swallow()
+
+			requireNoOverlap(t, overlap)
+			require.Equal(t, exitLost, p.status(t))
+			require.Contains(t, p.all(t), "saved\n")
+			require.Equal(t, 1, strings.Count(p.all(t), "told\n"))
+		})
+	}
 }

@@ -7,8 +7,8 @@
 // the guard's entry point.
 //
 // An order with a zero deadline means kill now. When the locks are about to be lost, `locker run`
-// first orders SIGTERM for all descendants. A signal is urgent if it is a request to exit, which
-// SIGHUP is only while the command isn't running.
+// first orders SIGTERM for all descendants, which then have until the deadline to exit. A signal is
+// urgent if it is a request to exit, which SIGHUP is only while the command isn't running.
 //
 // All times are readings of [proc.Clock], which both processes share. The time of an event is 0
 // until it happens. The command leads its own process group, so the group's ID is also its PID.

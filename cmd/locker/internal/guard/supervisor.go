@@ -149,7 +149,11 @@ func (s *supervisor) windDown(now time.Duration) {
 		return
 	}
 
-	if s.lingerStart == 0 && !s.shouldWaitForJobs(now) {
+	// When the locks are about to be lost, all descendants have been sent SIGTERM and have until
+	// the deadline to exit, even if the command was a shell that died immediately. Only a request
+	// to exit cuts that short.
+	inGracePeriod := s.termOrdered && !s.exitRequested
+	if s.lingerStart == 0 && !inGracePeriod && !s.shouldWaitForJobs(now) {
 		s.lingerStart = now
 	}
 
