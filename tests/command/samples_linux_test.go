@@ -92,6 +92,38 @@ func (d *sampleDir) start(t *testing.T, sample string) *process {
 	return p
 }
 
+// The next deployment doesn't start while a step of a canceled one is still running. A deployment
+// that fails passes on its status.
+func TestSample_CanceledDeployment(t *testing.T) {
+	t.Parallel()
+	for what, step := range map[string]string{
+		"a slow rollback":          `sh -c 'trap "" TERM; echo ready; sleep 300'`,
+		"a separate process group": `timeout 1h sh -c 'echo ready; sleep 300'`,
+	} {
+		t.Run(what, func(t *testing.T) {
+			t.Parallel()
+			sample := "exec " + pageSample(t, `-once "$CI_PIPELINE_ID"`)
+			d := newSampleDir(t, "sh")
+			t.Cleanup(func() { forget(t, d.name) })
+
+			d.stub(t, "deploy.sh", "exit 3")
+			require.Equal(t, 3, d.start(t, sample).status(t))
+
+			l := newLife(t)
+			d.stub(t, "deploy.sh", l.script()+step+"; echo deployed")
+			p := d.start(t, sample)
+			l.awaitStart(t)
+			p.awaitOutput(t, "ready\n")
+			overlap := rival(t, d.name, l)
+
+			p.signal(t, unix.SIGTERM)
+
+			requireNoOverlap(t, overlap)
+			require.Equal(t, exitSignal(unix.SIGTERM), p.status(t))
+		})
+	}
+}
+
 // pipelineSamples returns the scripts that hold a lock across steps.
 func pipelineSamples(t *testing.T) map[string]string {
 	t.Helper()
