@@ -66,6 +66,23 @@ func (h *held) remaining() time.Duration {
 	return least
 }
 
+// whyOutOfTime returns the error for a run whose locks have too little time remaining.
+func (h *held) whyOutOfTime() error {
+	// A lock that is already lost has no time remaining either. Ask the reports, because lockCtx is
+	// canceled only a moment later.
+	for _, r := range h.reports {
+		if cause := r.Cause(); errors.Is(cause, locker.ErrLost) {
+			return cause
+		}
+	}
+
+	text := "the lease was not renewed in time"
+	if cause := h.Locks.Stats().Err; cause != nil {
+		text += ": " + cause.Error()
+	}
+	return exit.Failure{Status: exit.Lost, Text: text}
+}
+
 // cleanupTimeout bounds the total time that [runCleanup] waits after a signal. Together with the
 // time allowed for processes that the command leaves behind, it lets `locker run` exit within 5 s,
 // well before `docker stop` kills it at 10 s.

@@ -233,9 +233,5 @@ func (h *held) extendDeadline(o Options, g *guard.Process) (left time.Duration, 
 	}
 
 	g.Terminate()
-	text := "the lease was not renewed in time"
-	if cause := h.Locks.Stats().Err; cause != nil {
-		text += ": " + cause.Error()
-	}
-	return left, exit.Failure{Status: exit.Lost, Text: text}
+	return left, h.whyOutOfTime()
 }
