@@ -120,6 +120,7 @@ func TestSample_CanceledDeployment(t *testing.T) {
 
 			requireNoOverlap(t, overlap)
 			require.Equal(t, exitSignal(unix.SIGTERM), p.status(t))
+			require.NotContains(t, p.all(t), "-leave-running", "that advice would let the step keep running")
 		})
 	}
 }

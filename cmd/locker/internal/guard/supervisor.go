@@ -173,6 +173,10 @@ func (s *supervisor) advice() string {
 		// With -leave-running, processes are terminated only if the locks may be lost, which no
 		// flag can prevent.
 		return ""
+	case s.jobsCutShort && s.lingerStart == s.exitedAt:
+		// The guard didn't wait for these jobs, because a signal interrupted the command. One of
+		// them may be a canceled script's current step, which must not outlive the lock.
+		return ""
 	case s.lingerStart >= s.exitedAt+finishTimeout: // the guard has given up waiting for them
 		return "; end the script with `wait` to let them finish, or use -leave-running to keep them"
 	default:
