@@ -72,8 +72,8 @@ func SetForeground(group int) { unix.IoctlSetPointerInt(Controlling(), unix.TIOC
 
 // ReaderGone reports whether file is a pipe or terminal whose other end has been closed.
 func ReaderGone(file *os.File) bool {
-	// Poll reports errors and hangups even if no events are requested.
-	files := []unix.PollFd{{Fd: int32(file.Fd())}}
+	// On macOS, poll reports errors and hangups only if some event is requested.
+	files := []unix.PollFd{{Fd: int32(file.Fd()), Events: unix.POLLOUT}}
 	n, _ := unix.Poll(files, 0)
 	return n > 0 && files[0].Revents&(unix.POLLERR|unix.POLLHUP) != 0
 }
