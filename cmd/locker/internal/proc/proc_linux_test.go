@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -40,4 +41,23 @@ func TestProcessName(t *testing.T) {
 		}
 		require.Regexp(t, "(?m)^named "+want+"$", string(out))
 	}
+}
+
+// A process group exists even if all its processes belong to another user, as after sudo.
+func TestGroup_AnotherUser(t *testing.T) {
+	cmd := exec.CommandContext(t.Context(), "sleep", "300")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	require.NoError(t, cmd.Start())
+	t.Cleanup(func() { cmd.Wait() })
+	group := cmd.Process.Pid
+
+	// Keeping root as the saved user ID allows the test to switch back.
+	const root, nobody = 0, 65534
+	err := syscall.Setresuid(nobody, nobody, root)
+	if err != nil {
+		t.Skipf("only root can switch users: %v", err)
+	}
+	defer syscall.Setresuid(root, root, root)
+
+	require.Equal(t, []int{-group}, Group(group))
 }

@@ -13,7 +13,8 @@ import (
 // exist.
 func Group(group int) []int {
 	// To kill(2), 0 and -1 mean this group and all processes. Signal 0 only tests for existence.
-	if group <= 1 || unix.Kill(-group, 0) != nil {
+	// EPERM means that the group exists, but its processes belong to another user or are exiting.
+	if group <= 1 || unix.Kill(-group, 0) == unix.ESRCH {
 		return nil
 	}
 	return []int{-group}
