@@ -10,8 +10,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-const guardClock = unix.CLOCK_MONOTONIC
-
 // Self returns a path to this program's executable.
 func Self() (string, error) { return os.Executable() }
 
