@@ -68,6 +68,9 @@ func Start(argv, environment []string, leaveRunning bool) (*Process, error) {
 		g.cmd.Wait()
 	}()
 	g.sendCommand(argv, leaveRunning)
+
+	// Orders must never block, and macOS waits for room in the socket despite MSG_DONTWAIT.
+	unix.SetNonblock(ownEnd, true /* nonblocking */)
 	return g, nil
 }
 
