@@ -26,8 +26,14 @@ func Read(path string, maxMiB int64) (text string, mode fs.FileMode, err error) 
 
 	// A pipe has no size to check in advance, so try to read one byte more than is allowed.
 	maxBytes := maxMiB << 20
+	reader := io.LimitReader(file, maxBytes+1)
+	if info.Mode().IsRegular() && strings.HasPrefix(path, "/dev/") {
+		// On macOS, reopening /dev/stdin or /dev/fd/N keeps the offset of the previous read.
+		reader = io.NewSectionReader(file, 0, maxBytes+1)
+	}
+
 	var contents strings.Builder
-	n, err := io.Copy(&contents, io.LimitReader(file, maxBytes+1))
+	n, err := io.Copy(&contents, reader)
 	if err != nil {
 		return "", 0, err
 	}

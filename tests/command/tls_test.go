@@ -32,7 +32,8 @@ func TestTLS_Renewed(t *testing.T) {
 	require.Equal(t, exitLost, p.status(t))
 }
 
-// Certificates may come from pipes, even if the run has to connect more than once.
+// Certificates may come from pipes, even if the run has to connect more than once, or from
+// redirected files.
 func TestTLS_Pipes(t *testing.T) {
 	t.Parallel()
 	ca := certs.NewAuthority(t)
@@ -49,4 +50,8 @@ func TestTLS_Pipes(t *testing.T) {
 	network.Heal()
 	require.Zero(t, p.status(t))
 	require.Contains(t, p.all(t), "ran\n")
+
+	script = `"$0" --cacert "$1" --cert /dev/fd/4 --key /dev/stdin run job -- true 4<"$2" <"$3"`
+	p = launch(t, shell(script, program, files.CA, files.Cert, files.Key), network.Endpoints())
+	require.Zero(t, p.status(t))
 }
