@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"sync"
@@ -61,5 +62,9 @@ func cachedProgram(root string) (string, error) {
 	}
 
 	sum := sha256.Sum256([]byte(root))
-	return filepath.Join(dir, fmt.Sprintf("cluster-%x", sum[:8])), nil
+	name := fmt.Sprintf("cluster-%x", sum[:8])
+	if runtime.GOOS == "windows" {
+		name += ".exe" // os/exec finds no program without it
+	}
+	return filepath.Join(dir, name), nil
 }
