@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"runtime"
 	"syscall"
 	"testing"
 
@@ -138,11 +139,16 @@ func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
 		for err == nil {
 			_, err = raw.Write([]byte("x"))
 		}
-		require.ErrorIs(t, err, syscall.EPIPE)
+		if runtime.GOOS != "windows" { // Windows sockets have no EPIPE
+			require.ErrorIs(t, err, syscall.EPIPE)
+		}
 		_, err = c.Write([]byte("x"))
 		require.NoError(t, err)
 
 		got, err := io.ReadAll(c)
+		if runtime.GOOS == "windows" && len(got) == 0 {
+			reason = "" // Windows discards unread data when a reset arrives
+		}
 		require.Equal(t, reason, string(got))
 		if reason == "" {
 			require.ErrorIs(t, err, errClosedWithoutResponse)
@@ -152,4 +158,21 @@ func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
 		_, err = c.Read(make([]byte, 1))
 		require.ErrorIs(t, err, errUnresponsive, "closed by gRPC")
 	}
+}
+
+// A server that closes a connection without reading the request causes a reset instead of an EOF.
+func TestConn_ReadExplainsAReset(t *testing.T) {
+	l := listen(t)
+	raw, err := net.Dial("tcp", l.Addr().String())
+	require.NoError(t, err)
+	c := newConn(raw)
+	defer c.Close()
+
+	server, err := l.Accept()
+	require.NoError(t, err)
+	require.NoError(t, server.(*net.TCPConn).SetLinger(0)) // makes Close send a reset
+	require.NoError(t, server.Close())
+
+	_, err = c.Read(make([]byte, 1))
+	require.ErrorIs(t, err, errClosedWithoutResponse)
 }

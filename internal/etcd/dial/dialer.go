@@ -12,7 +12,6 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
-	"syscall"
 	"time"
 
 	"google.golang.org/grpc"
@@ -160,7 +159,7 @@ func (c *conn) Read(p []byte) (int, error) {
 	if errors.Is(err, net.ErrClosed) { // by gRPC, after a keepalive or handshake timeout
 		return n, fmt.Errorf("%s: %w", c.address, errUnresponsive)
 	}
-	closedByServer := errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET)
+	closedByServer := errors.Is(err, io.EOF) || isReset(err)
 	if closedByServer && !c.received {
 		return n, errClosedWithoutResponse
 	}
@@ -179,7 +178,7 @@ var errUnresponsive = errors.New("connection closed because the server was unres
 // Write hides the error if the server has closed the connection.
 func (c *conn) Write(p []byte) (int, error) {
 	n, err := c.Conn.Write(p)
-	if errors.Is(err, syscall.EPIPE) || errors.Is(err, syscall.ECONNRESET) {
+	if isReset(err) {
 		return len(p), nil // let Read report the server's reason, if any, or the same error
 	}
 	return n, err
