@@ -126,7 +126,28 @@ func TestUseCertificates_Hosts(t *testing.T) {
 		_, port, _ := strings.Cut(serve(t, member), ":")
 		return port
 	}
-	serveAt(t, "unix", socket, member("socket"))
+
+	check := func(t *testing.T, endpoints []string, settings *tls.Config, reason string) {
+		config := locker.Config(endpoints, time.Minute)
+		config.TLS = settings
+		require.NoError(t, locker.UseCertificates(&config, files.CA, files.Cert, files.Key))
+		etcd, err := clientv3.New(config)
+		require.NoError(t, err)
+		defer etcd.Close()
+
+		if reason != "" {
+			err := connectError(func(timeout time.Duration) error {
+				_, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(timeout))
+				return err
+			})
+			require.ErrorContains(t, err, reason)
+			return
+		}
+
+		client, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(time.Minute))
+		require.NoError(t, err)
+		require.NoError(t, client.Close())
+	}
 
 	for _, c := range []struct {
 		endpoints []string
@@ -144,29 +165,16 @@ func TestUseCertificates_Hosts(t *testing.T) {
 		{[]string{"127.0.0.1:" + port(member("127.0.0.1"))}, nil, ""},
 		{[]string{"127.0.0.1:" + port(nil)}, nil, "does not look like a TLS handshake"},
 		{[]string{"http://127.0.0.1:" + port(nil)}, nil, ""},
-		{[]string{"unix://" + socket}, nil, ""},
-		{[]string{"unixs://" + socket}, nil, ""},
 	} {
-		config := locker.Config(c.endpoints, time.Minute)
-		config.TLS = c.settings
-		require.NoError(t, locker.UseCertificates(&config, files.CA, files.Cert, files.Key))
-		etcd, err := clientv3.New(config)
-		require.NoError(t, err)
-		defer etcd.Close()
-
-		if c.reason != "" {
-			err := connectError(func(timeout time.Duration) error {
-				_, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(timeout))
-				return err
-			})
-			require.ErrorContains(t, err, c.reason)
-			continue
-		}
-
-		client, err := locker.NewFromClient(t.Context(), etcd, 5, locker.WithTimeout(time.Minute))
-		require.NoError(t, err)
-		require.NoError(t, client.Close())
+		check(t, c.endpoints, c.settings, c.reason)
 	}
+
+	t.Run("Unix", func(t *testing.T) {
+		serveAt(t, "unix", socket, member("socket"))
+		for _, scheme := range []string{"unix://", "unixs://"} {
+			check(t, []string{scheme + socket}, nil /* settings */, "" /* reason */)
+		}
+	})
 }
 
 func TestUseCertificates_Files(t *testing.T) {

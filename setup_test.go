@@ -28,6 +28,7 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/etcdtest/sockets"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 	"github.com/PumpkinSeed/locker/internal/memnet"
 	"github.com/PumpkinSeed/locker/lockertest"
@@ -79,8 +80,7 @@ func serve(t *testing.T, security *tls.Config) string {
 // serveAt is like serve, but listens at the given address.
 func serveAt(t *testing.T, network, address string, security *tls.Config) string {
 	t.Helper()
-	listener, err := net.Listen(network, address)
-	require.NoError(t, err)
+	listener := sockets.Listen(t, network, address)
 	address = listener.Addr().String()
 	if security != nil {
 		security.NextProtos = []string{"h2"}

@@ -5,11 +5,12 @@ import (
 	"net"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest/sockets"
 )
 
 func TestMain(m *testing.M) { Main(m) }
@@ -87,9 +88,9 @@ func TestFaults(t *testing.T) {
 		arrives bool  // the server receives the byte during the fault
 		after   error // the expected error from reading after Heal
 	}{
-		"swallow to the server": {func(p *Proxy) { p.Swallow(ToServer) }, false, syscall.ECONNRESET},
-		"swallow to the client": {func(p *Proxy) { p.Swallow(ToClient) }, true, syscall.ECONNRESET},
-		"swallow open":          {(*Proxy).SwallowOpen, false, syscall.ECONNRESET},
+		"swallow to the server": {func(p *Proxy) { p.Swallow(ToServer) }, false, sockets.ErrReset},
+		"swallow to the client": {func(p *Proxy) { p.Swallow(ToClient) }, true, sockets.ErrReset},
+		"swallow open":          {(*Proxy).SwallowOpen, false, sockets.ErrReset},
 		"hold to the server":    {func(p *Proxy) { p.Hold(ToServer) }, false, nil},
 		"hold to the client":    {func(p *Proxy) { p.Hold(ToClient) }, true, nil},
 	} {

@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker/internal/etcdtest/sockets"
 )
 
 // newConn wraps a connection as the dialer does.
@@ -28,9 +30,7 @@ func listen(t *testing.T) net.Listener {
 func TestDialer_OpensUnixSockets(t *testing.T) {
 	d := newDialer()
 	path := t.TempDir() + "/s"
-	l, err := net.Listen("unix", path)
-	require.NoError(t, err)
-	defer l.Close()
+	sockets.Listen(t, "unix", path)
 
 	for _, address := range []string{"unix:" + path, "unix://" + path} {
 		c, err := d.dial(t.Context(), address)
