@@ -6,9 +6,11 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"os"
+	"runtime"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -82,6 +84,9 @@ func serveAt(t *testing.T, network, address string, security *tls.Config) string
 	t.Helper()
 	listener := sockets.Listen(t, network, address)
 	address = listener.Addr().String()
+	if runtime.GOOS == "windows" && network == "tcp" {
+		listener = drainingListener{listener}
+	}
 	if security != nil {
 		security.NextProtos = []string{"h2"}
 		listener = tls.NewListener(listener, security)
@@ -94,6 +99,28 @@ func serveAt(t *testing.T, network, address string, security *tls.Config) string
 		cluster.Close()
 	})
 	return address
+}
+
+// A drainingListener's connections close without a TCP reset. Windows discards unread data when a
+// reset arrives, so a client would only sometimes learn why the server rejected its handshake.
+type drainingListener struct{ net.Listener }
+
+func (l drainingListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return drainingConn{conn.(*net.TCPConn)}, nil
+}
+
+type drainingConn struct{ *net.TCPConn }
+
+// Close waits for the client to close its end, because any data left unread would cause a reset.
+func (c drainingConn) Close() error {
+	c.CloseWrite()
+	c.SetReadDeadline(time.Now().Add(etcdtest.Soon))
+	io.Copy(io.Discard, c.TCPConn)
+	return c.TCPConn.Close()
 }
 
 // long skips a test under -short. It is for the slower tests of jobs, partitions and restores, which
