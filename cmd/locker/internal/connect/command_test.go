@@ -1,6 +1,7 @@
 package connect
 
 import (
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -34,6 +35,12 @@ func tlsSettings(s *Settings) []any {
 // command line.
 func TestCommand(t *testing.T) {
 	const production = "ETCDCTL_ENDPOINTS=production:1\nETCDCTL_USER=ops:production-secret"
+
+	// A printed command has absolute paths, which on Windows start with a drive letter.
+	root, err := filepath.Abs("/")
+	require.NoError(t, err)
+	tlsFiles := "-cacert " + root + "ca -cert " + root + "c -key " + root + "k"
+
 	for what, test := range map[string]struct {
 		args     string
 		env      map[string]string
@@ -45,7 +52,7 @@ func TestCommand(t *testing.T) {
 		"a password in a flag":  {args: "-endpoints staging:1 -user ops:secret", file: production},
 		"a separate password":   {args: "-endpoints staging:1 -user ops -password secret"},
 		"another user":          {args: "-user dev:secret", file: production},
-		"TLS":                   {args: "-endpoints staging:1 -cacert /ca -cert /c -key /k -insecure-transport=false -insecure-skip-tls-verify"},
+		"TLS":                   {args: "-endpoints staging:1 " + tlsFiles + " -insecure-transport=false -insecure-skip-tls-verify"},
 		"variables":             {env: map[string]string{"ETCDCTL_ENDPOINTS": "staging:1", "ETCDCTL_USER": "ops:secret"}, password: "secret"},
 		"a password variable":   {env: map[string]string{"ETCDCTL_USER": "a:b", "ETCDCTL_PASSWORD": "secret"}, password: "secret"},
 		"the file":              {file: production, password: "production-secret"},

@@ -3,6 +3,7 @@ package connect
 import (
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -117,7 +118,7 @@ func TestReadConfig_Permissions(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 		require.NoError(t, os.Chmod(path, 0o644))
 		_, err := readConfig()
-		if secret {
+		if secret && runtime.GOOS != "windows" { // Windows has no world-readable mode bit
 			require.ErrorContains(t, err, "chmod o= "+path)
 		} else {
 			require.NoError(t, err)
