@@ -107,7 +107,9 @@ func TestParseConfig_Shell(t *testing.T) {
 	}
 
 	require.Greater(t, len(words), 10000)
-	require.Equal(t, parsed, shelltest.Expand(t, "bash", words))
+	t.Run("bash", func(t *testing.T) {
+		require.Equal(t, parsed, shelltest.Expand(t, "bash", words))
+	})
 }
 
 func FuzzParseConfig(f *testing.F) {

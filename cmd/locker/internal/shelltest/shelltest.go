@@ -4,6 +4,7 @@ package shelltest
 import (
 	"math/rand/v2"
 	"os/exec"
+	"runtime"
 	"strings"
 	"testing"
 
@@ -32,16 +33,30 @@ func RandomTexts(n int) (texts []string) {
 	return texts
 }
 
-// Expand returns the arguments that a shell expands words to.
+// Expand returns the arguments that a shell expands words to. On Windows, which comes without a
+// POSIX shell, it skips the test unless that shell is installed.
 func Expand(t *testing.T, shell string, words []string) []string {
 	t.Helper()
+	if runtime.GOOS == "windows" {
+		// Finding the program isn't enough: WSL's bash.exe fails if it has no Linux distribution.
+		err := command(t, shell, "exit 0").Run()
+		if err != nil {
+			t.Skipf("this system has no working %s: %v", shell, err)
+		}
+	}
+
+	// NUL is the only separator that cannot occur in an argument.
+	script := "printf '%s\\0' " + strings.Join(words, " ")
+	out, err := command(t, shell, script).Output()
+	require.NoError(t, err)
+	return strings.Split(strings.TrimSuffix(string(out), "\x00"), "\x00")
+}
+
+// command returns a command that runs a script in an empty directory.
+func command(t *testing.T, shell, script string) *exec.Cmd {
 	cmd := exec.Command(shell)
 	cmd.Dir = t.TempDir()
 	cmd.Env = []string{"LC_ALL=C.UTF-8"}
-
-	// NUL is the only separator that cannot occur in an argument.
-	cmd.Stdin = strings.NewReader("printf '%s\\0' " + strings.Join(words, " "))
-	out, err := cmd.Output()
-	require.NoError(t, err)
-	return strings.Split(strings.TrimSuffix(string(out), "\x00"), "\x00")
+	cmd.Stdin = strings.NewReader(script)
+	return cmd
 }

@@ -22,7 +22,9 @@ func TestWord(t *testing.T) {
 		require.False(t, strings.ContainsFunc(shown, unicode.IsControl), "%q", text)
 		words = append(words, shown)
 	}
-	require.Equal(t, texts, shelltest.Expand(t, "bash", words))
+	t.Run("bash", func(t *testing.T) {
+		require.Equal(t, texts, shelltest.Expand(t, "bash", words))
+	})
 
 	for name, want := range map[string]string{
 		"db/nightly.1":     "db/nightly.1",
