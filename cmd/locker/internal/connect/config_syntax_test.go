@@ -2,6 +2,7 @@ package connect
 
 import (
 	"encoding/binary"
+	"slices"
 	"strings"
 	"testing"
 	"unicode/utf16"
@@ -87,7 +88,7 @@ func TestParseConfig_UTF16(t *testing.T) {
 
 // Every accepted value means the same to a shell, and no tolerated decoration changes it.
 func TestParseConfig_Shell(t *testing.T) {
-	var words, parsed []string
+	var words []string
 	for _, text := range shelltest.RandomTexts(20000) {
 		for _, word := range []string{text, "'" + text + "'", `"` + text + `"`} {
 			value, ok := unquote(word)
@@ -95,7 +96,6 @@ func TestParseConfig_Shell(t *testing.T) {
 				continue
 			}
 			words = append(words, word)
-			parsed = append(parsed, value)
 
 			comment, _, _ := strings.Cut(text, "\r") // a CR ends the line
 			for _, line := range []string{"A=" + word, "\ufeffexport A = " + word + " # " + comment + "\r\n"} {
@@ -108,8 +108,31 @@ func TestParseConfig_Shell(t *testing.T) {
 
 	require.Greater(t, len(words), 10000)
 	t.Run("bash", func(t *testing.T) {
+		for _, text := range mangledByBash(t) {
+			t.Logf("skipping words that contain %q, which this bash doesn't preserve", text)
+			words = slices.DeleteFunc(words, func(word string) bool { return strings.Contains(word, text) })
+		}
+
+		parsed := make([]string, len(words))
+		for i, word := range words {
+			parsed[i], _ = unquote(word)
+		}
 		require.Equal(t, parsed, shelltest.Expand(t, "bash", words))
 	})
+}
+
+// mangledByBash returns the texts that the installed bash changes, even though they are quoted.
+func mangledByBash(t *testing.T) (mangled []string) {
+	for _, text := range []string{
+		"\\\x7f", // bash 3.2, which macOS ships, inserts a byte between a backslash and DEL
+		"\r",     // MSYS2's bash, which Git for Windows ships, drops carriage returns
+	} {
+		expanded := shelltest.Expand(t, "bash", []string{`"` + text + `"`})
+		if expanded[0] != text {
+			mangled = append(mangled, text)
+		}
+	}
+	return mangled
 }
 
 func FuzzParseConfig(f *testing.F) {
