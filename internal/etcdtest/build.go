@@ -12,9 +12,9 @@ import (
 	"sync"
 )
 
-// build compiles tests/cluster, once per process, and caches the binary for later processes. Each
-// process builds to its own hard link and then renames it into place, so that none ever runs or
-// replaces a partially written file.
+// build compiles tests/cluster, once per process, and caches the binary for later processes. On
+// Unix, each process builds to its own hard link and then renames it into place, so that none ever
+// runs or replaces a partially written file.
 var build = sync.OnceValues(func() (program string, err error) {
 	root, err := repositoryRoot()
 	if err != nil {
@@ -25,17 +25,30 @@ var build = sync.OnceValues(func() (program string, err error) {
 		return "", err
 	}
 
+	if runtime.GOOS == "windows" {
+		// A rename can't replace a running program there, but go build moves it out of the way.
+		return program, compile(root, program)
+	}
+
 	fresh := program + "." + strconv.Itoa(os.Getpid())
 	defer os.Remove(fresh)
 	os.Link(program, fresh) // lets go build skip linking if the cached binary is up to date
 
-	cmd := exec.Command("go", "build", "-C", filepath.Join(root, "tests"), "-o", fresh, "./cluster")
-	out, err := cmd.CombinedOutput()
-	if err != nil {
-		return "", fmt.Errorf("go build -C %s/tests ./cluster: %w\n%s", root, err, out)
+	if err := compile(root, fresh); err != nil {
+		return "", err
 	}
 	return program, os.Rename(fresh, program)
 })
+
+// compile builds the cluster program of the clone in root.
+func compile(root, output string) error {
+	cmd := exec.Command("go", "build", "-C", filepath.Join(root, "tests"), "-o", output, "./cluster")
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		return fmt.Errorf("go build -C %s/tests ./cluster: %w\n%s", root, err, out)
+	}
+	return nil
+}
 
 // repositoryRoot returns the directory of the library's module.
 func repositoryRoot() (string, error) {
