@@ -1,9 +1,14 @@
 package main
 
 import (
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 // A bad command gets an error that names the cause, and changes no member.
@@ -24,4 +29,17 @@ func TestDo_BadCommand(t *testing.T) {
 		_, err := c.do(t.Context(), line)
 		assert.EqualError(t, err, want, line)
 	}
+}
+
+// A port conflict is recognized in the system's own words, so that start tries other ports.
+func TestExitError_AddressInUse(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	defer l.Close()
+	_, conflict := net.Listen("tcp", l.Addr().String())
+	require.Error(t, conflict)
+
+	m := &member{dir: filepath.Join(t.TempDir(), "m0"), cmd: new(exec.Cmd)}
+	require.NoError(t, os.WriteFile(m.dir+".log", []byte(conflict.Error()), 0o600))
+	require.ErrorIs(t, m.exitError(), errAddressInUse)
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -143,7 +144,12 @@ func (m *member) kill() error { return m.terminate(context.Background(), syscall
 
 // exitError explains why the process exited unexpectedly.
 func (m *member) exitError() error {
-	if bytes.Contains(m.logTail(), []byte(errAddressInUse.Error())) {
+	inUse := errAddressInUse
+	if runtime.GOOS == "windows" {
+		inUse = syscall.Errno(10048) // WSAEADDRINUSE, which has a different text
+	}
+
+	if bytes.Contains(m.logTail(), []byte(inUse.Error())) {
 		return errAddressInUse
 	}
 	return fmt.Errorf("%s: %s", m.cmd.ProcessState, m.logTail())
