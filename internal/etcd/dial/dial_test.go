@@ -3,6 +3,7 @@ package dial
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net"
 	"net/http"
@@ -135,8 +136,9 @@ func TestConn_ReadReturnsWhyTheConnectionIsClosed(t *testing.T) {
 		require.NoError(t, err)
 		server.Close()
 
-		// The first writes may succeed, until the server's reset arrives.
-		for err == nil {
+		// The first writes may succeed, until the server's reset arrives. On macOS, a write that
+		// coincides with the reset fails with ECONNRESET, and only the next one with EPIPE.
+		for err == nil || errors.Is(err, syscall.ECONNRESET) {
 			_, err = raw.Write([]byte("x"))
 		}
 		if runtime.GOOS != "windows" { // Windows sockets have no EPIPE
