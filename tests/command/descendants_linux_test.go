@@ -79,6 +79,24 @@ func TestDescendants_NobodyReads(t *testing.T) {
 	require.Equal(t, 3, p.status(t))
 }
 
+// A process that isn't the command's descendant doesn't keep the lock, even if its process group
+// has the same ID. That happens when the command's PID is reused.
+func TestDescendants_UnrelatedProcess(t *testing.T) {
+	t.Parallel()
+	l := newLife(t)
+	p := start(t, machines, "run", etcdtest.NewName(), "--", "sh", "-c",
+		"trap 'exit 3' USR1; "+l.script()+"while :; do sleep 0.05; done")
+	l.awaitStart(t)
+
+	unrelated := exec.CommandContext(t.Context(), "sleep", "300")
+	unrelated.SysProcAttr = &unix.SysProcAttr{Setpgid: true, Pgid: l.shell}
+	require.NoError(t, unrelated.Start())
+	t.Cleanup(func() { unrelated.Wait() })
+
+	require.NoError(t, unix.Kill(l.shell, unix.SIGUSR1))
+	require.Equal(t, 3, p.status(t))
+}
+
 // A process that is about to exit on its own, such as a tee that has reached EOF, gets time to
 // flush its output.
 func TestDescendants_Lingering(t *testing.T) {

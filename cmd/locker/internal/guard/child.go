@@ -71,9 +71,9 @@ func startChild(argv []string) (*child, error) {
 	return c, err
 }
 
-// reap collects the status of every child that has exited or stopped, and reports whether no
-// children remain and the command's process group is gone. On Linux, no other descendants remain
-// then either, because the guard adopts orphans.
+// reap collects the status of every child that has exited or stopped, and reports whether the
+// command's [proc.Family] is gone. On Linux, that is so once no children remain, because the guard
+// adopts orphans.
 func (c *child) reap() (allGone bool) {
 	for {
 		var status unix.WaitStatus
@@ -82,7 +82,8 @@ func (c *child) reap() (allGone bool) {
 		case err == unix.EINTR:
 			continue
 		case err != nil: // there are no children
-			return len(proc.Group(c.group)) == 0
+			// Group is the cheaper check, but an unrelated process may have reused the group's ID.
+			return len(proc.Group(c.group)) == 0 || len(proc.Family(c.group, nil /* spared */)) == 0
 		case pid == 0: // there are children, but none has a new status
 			c.resume() // in case job control has stopped the command
 			return false
