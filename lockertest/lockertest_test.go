@@ -183,6 +183,21 @@ func TestEndsInTheMiddle(t *testing.T) {
 	})
 }
 
+// Canceling a client's context closes it, so a Close in t.Cleanup is a second, concurrent call. It
+// must not stop the bubble's clock, which the first call needs in order to time out.
+func TestClosedByContextAndCleanup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		server := lockertest.NewServer(t)
+		client, err := locker.NewFromConfig(t.Context(), server.Config(), 15)
+		require.NoError(t, err)
+		t.Cleanup(func() { require.ErrorIs(t, client.Close(), locker.ErrNoAnswer) })
+
+		require.NoError(t, client.Lock("a", "1", nil).Err)
+		server.Freeze()
+	})
+}
+
 // fatal is a testing.TB whose Fatal records the message and exits the goroutine, without failing
 // the test.
 type fatal struct {
