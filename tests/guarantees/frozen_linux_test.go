@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker"
 )
@@ -97,8 +98,33 @@ func waitForLocks(t *testing.T) {
 		}
 	}
 
+	// These goroutines queue for one lock, so some have already waited for longer than the timeout
+	// when the second pause interrupts a release.
+	distant := newDistantClient(t)
+	shared := fmt.Sprint("frozen/", os.Getpid(), "/shared")
+	for range 20 {
+		working.Go(func() {
+			err := distant.Do(ctx, shared, "value", func(context.Context, int64) error { return nil })
+			assert.NoError(t, err, "Do on a shared lock")
+		})
+	}
+
 	fmt.Print(ready)
 	io.Copy(io.Discard, os.Stdin)
 	end()
 	working.Wait()
+}
+
+// newDistantClient returns a client whose requests take 150 ms.
+func newDistantClient(t *testing.T) locker.Client {
+	delay := func(ctx context.Context, method string, req, reply any,
+		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+	) error {
+		time.Sleep(150 * time.Millisecond)
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+
+	config := locker.Config(machines, 5*time.Second)
+	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(delay))
+	return newClientFrom(t, config, 60)
 }
