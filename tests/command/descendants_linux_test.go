@@ -234,3 +234,24 @@ func TestDescendants_Container(t *testing.T) {
 	p.awaitOutput(t, "run over")
 	require.Less(t, time.Since(ended), 4*time.Second)
 }
+
+// With hidepid, as under systemd's ProtectProc=invisible, /proc omits processes that aren't
+// dumpable. They are terminated all the same.
+func TestDescendants_Hidden(t *testing.T) {
+	t.Parallel()
+	namespaces := []string{"--mount", "--pid", "--fork", "--kill-child"}
+	const hide = `mount -t proc -o hidepid=ptraceable proc /proc &&
+		test -e /proc/1/task/1/children &&
+		exec setpriv --bounding-set=-all --inh-caps=-all "$@"`
+	skipUnlessRuns(t, unshare(namespaces, "sh", "-c", hide, "sh", "true"))
+
+	// A process isn't dumpable if it may not read its own executable.
+	const script = `install -m 111 "$(command -v sleep)" "$0" || exit
+		setsid "$0" 300 &
+		while [ -e /proc/$!/status ]; do sleep 0.05; done`
+	hidden := filepath.Join(t.TempDir(), "sleep")
+	cmd := unshare(namespaces, "sh", "-c", hide, "sh",
+		program, "run", etcdtest.NewName(), "--", "sh", "-c", script, hidden)
+	p := launch(t, cmd, machines)
+	require.Zero(t, p.status(t))
+}

@@ -65,13 +65,54 @@ func Family(group int, spared []int) (pids []int) {
 		localPID[pid] = byNamespace[depth]
 	}
 
-	queue := children[self]
+	// A hidden process is still listed as its parent's child, but only by its PID in the namespace
+	// of /proc. Its own hidden children appear once it has exited and this process adopts them.
+	findHidden := depth == 0 && hidesProcesses()
+	childrenOf := func(parent int) []int {
+		if !findHidden {
+			return children[parent]
+		}
+
+		for _, pid := range listedChildren(parent) {
+			if _, seen := localPID[pid]; !seen {
+				children[parent] = append(children[parent], pid)
+				localPID[pid] = pid
+			}
+		}
+		return children[parent]
+	}
+
+	queue := childrenOf(self)
 	for len(queue) > 0 {
 		pid := queue[0]
 		queue = queue[1:]
 		if !slices.Contains(spared, localPID[pid]) {
 			pids = append(pids, localPID[pid])
-			queue = append(queue, children[pid]...)
+			queue = append(queue, childrenOf(pid)...)
+		}
+	}
+	return pids
+}
+
+// hidesProcesses reports whether /proc may be mounted with hidepid, as under systemd's
+// ProtectProc=invisible. It then hides even the user's own processes unless they are dumpable,
+// which ssh-agent and programs with file capabilities are not.
+func hidesProcesses() bool {
+	mounts, _ := os.ReadFile("/proc/self/mounts")
+	return strings.Contains(string(mounts), ",hidepid=")
+}
+
+// listedChildren returns the children that /proc lists for a process's threads. It returns nil if
+// the process is hidden, or if the kernel was built without CONFIG_PROC_CHILDREN.
+func listedChildren(parent int) (pids []int) {
+	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", parent))
+	for _, file := range files {
+		list, _ := os.ReadFile(file)
+		for field := range strings.FieldsSeq(string(list)) {
+			pid, _ := strconv.Atoi(field)
+			if pid > 0 { // to kill(2), 0 would mean this process's group
+				pids = append(pids, pid)
+			}
 		}
 	}
 	return pids
