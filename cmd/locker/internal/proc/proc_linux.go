@@ -121,11 +121,12 @@ func listedChildren(parent int) (pids []int) {
 // HasBackgroundJobs reports whether any process still works for a command that has exited, meaning
 // that it is in the command's Unix session. Daemons don't count, because they start a new session.
 func HasBackgroundJobs(group int) bool {
-	if len(Group(group)) > 0 {
+	// Another user's group may just have reused the command's PID, so it is left to the scan below.
+	if unix.Kill(-group, 0) == nil {
 		return true
 	}
 
-	// The command's process group is gone, but some programs, such as timeout(1), create their own.
+	// Some programs, such as timeout(1), create their own process group.
 	session, _ := unix.Getsid(0) // the command inherited this process's session
 	return slices.ContainsFunc(Family(group, nil /* spared */), func(pid int) bool {
 		s, err := unix.Getsid(pid)

@@ -43,10 +43,11 @@ func TestProcessName(t *testing.T) {
 	}
 }
 
-// A process group exists even if all its processes belong to another user, as after sudo.
+// A process group exists even if all its processes belong to another user, as after sudo. If it is
+// in another session, it isn't a background job, and may just have reused the command's PID.
 func TestGroup_AnotherUser(t *testing.T) {
 	cmd := exec.CommandContext(t.Context(), "sleep", "300")
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	require.NoError(t, cmd.Start())
 	t.Cleanup(func() { cmd.Wait() })
 	group := cmd.Process.Pid
@@ -60,4 +61,5 @@ func TestGroup_AnotherUser(t *testing.T) {
 	defer syscall.Setresuid(root, root, root)
 
 	require.Equal(t, []int{-group}, Group(group))
+	require.False(t, HasBackgroundJobs(group))
 }
