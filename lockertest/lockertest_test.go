@@ -198,6 +198,16 @@ func TestClosedByContextAndCleanup(t *testing.T) {
 	})
 }
 
+// A client may outlive its bubble, for example in a package-level variable. Closing it again must
+// not use the bubble's channels, which would crash the test binary.
+func TestClosedAgainOutsideTheBubble(t *testing.T) {
+	t.Parallel()
+	var client locker.Client
+	synctest.Test(t, func(t *testing.T) { client = lockertest.New(t) })
+
+	require.NoError(t, client.Close())
+}
+
 // fatal is a testing.TB whose Fatal records the message and exits the goroutine, without failing
 // the test.
 type fatal struct {
