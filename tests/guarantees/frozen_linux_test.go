@@ -26,8 +26,8 @@ const frozenEnv = "LOCKER_TEST_FROZEN"
 // ready is the first line that the child process prints.
 const ready = "ready\n"
 
-// Pausing a process for longer than the client's timeout doesn't fail calls that are waiting for
-// locks without a deadline, as long as etcd is healthy.
+// Pausing a process for longer than the client's timeout doesn't fail try-locks, or waits without a
+// deadline, as long as etcd is healthy.
 func TestFrozenProcess(t *testing.T) {
 	if os.Getenv(frozenEnv) != "" {
 		waitForLocks(t)
@@ -107,6 +107,29 @@ func waitForLocks(t *testing.T) {
 			err := distant.Do(ctx, shared, "value", func(context.Context, int64) error { return nil })
 			assert.NoError(t, err, "Do on a shared lock")
 		})
+	}
+
+	// A try-lock waits for other goroutines' attempts on the same lock, and a writer's takes
+	// several requests.
+	trying := newDistantClient(t)
+	for what, try := range map[string]func() locker.Report{
+		"TryLock":   func() locker.Report { return trying.TryLock(ctx, shared+"-try", "value") },
+		"Semaphore": func() locker.Report { return trying.Semaphore(shared+"-slot", 1).Lock(ctx, "value") },
+		"ReadLock":  func() locker.Report { return trying.ReadLock(shared+"-read").Lock(ctx, "value") },
+		"WriteLock": func() locker.Report { return trying.WriteLock(shared+"-write").Lock(ctx, "value") },
+	} {
+		for range 3 {
+			working.Go(func() {
+				for running.Err() == nil {
+					r := try()
+					assert.NoError(t, r.Err, "try-lock: %s", what)
+					if r.Msg == locker.Success {
+						assert.NoError(t, r.Unlock(), "release: %s", what)
+					}
+					time.Sleep(10 * time.Millisecond) // some try-locks return without a request
+				}
+			})
+		}
 	}
 
 	fmt.Print(ready)

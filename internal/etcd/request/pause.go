@@ -126,6 +126,9 @@ func (c *Conn) Extension(limit retry.Limit) time.Duration {
 	return max(patienceLeft, recoveryLeft)
 }
 
+// PauseExtension implements [retry.Pauses].
+func (c *Conn) PauseExtension(deadline time.Time) time.Duration { return c.pauses.extension(deadline) }
+
 // extension returns how much longer a caller may wait past its deadline to recover from a pause.
 // The result is not positive if there was no recent pause. A pause that began after the deadline
 // doesn't count, so that repeated pauses can't extend a call indefinitely.

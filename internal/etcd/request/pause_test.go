@@ -69,6 +69,19 @@ func TestDo_RetriesAfterAProcessPause(t *testing.T) {
 	}
 }
 
+// A caller that waits for another goroutine's request gets the same extension as that request.
+func TestWait_AfterAProcessPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		conn := connectToNothing(t)
+		start := time.Now()
+		time.AfterFunc(time.Second-1, func() { conn.pauses.freeze(time.Minute) })
+
+		limit := retry.Limit{Ctx: t.Context(), Deadline: start.Add(time.Second), Pauses: conn.Conn}
+		require.ErrorIs(t, limit.Wait(nil, nil), failure.ErrNoAnswer)
+		require.InDelta(t, time.Second+pauseRecovery, time.Since(start), 1)
+	})
+}
+
 func TestExtension_AfterAProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		conn := connectToNothing(t)
