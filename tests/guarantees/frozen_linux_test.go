@@ -100,7 +100,7 @@ func waitForLocks(t *testing.T) {
 
 	// These goroutines queue for one lock, so some have already waited for longer than the timeout
 	// when the second pause interrupts a release.
-	distant := newDistantClient(t)
+	distant := newDistantClient(t, 150*time.Millisecond)
 	shared := fmt.Sprint("frozen/", os.Getpid(), "/shared")
 	for range 20 {
 		working.Go(func() {
@@ -110,8 +110,8 @@ func waitForLocks(t *testing.T) {
 	}
 
 	// A try-lock waits for other goroutines' attempts on the same lock, and a writer's takes
-	// several requests.
-	trying := newDistantClient(t)
+	// several requests. They all have to fit between the two pauses.
+	trying := newDistantClient(t, 20*time.Millisecond)
 	for what, try := range map[string]func() locker.Report{
 		"TryLock":   func() locker.Report { return trying.TryLock(ctx, shared+"-try", "value") },
 		"Semaphore": func() locker.Report { return trying.Semaphore(shared+"-slot", 1).Lock(ctx, "value") },
@@ -138,12 +138,12 @@ func waitForLocks(t *testing.T) {
 	working.Wait()
 }
 
-// newDistantClient returns a client whose requests take 150 ms.
-func newDistantClient(t *testing.T) locker.Client {
+// newDistantClient returns a client whose requests are delayed by the given latency.
+func newDistantClient(t *testing.T, latency time.Duration) locker.Client {
 	delay := func(ctx context.Context, method string, req, reply any,
 		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 	) error {
-		time.Sleep(150 * time.Millisecond)
+		time.Sleep(latency)
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
 
