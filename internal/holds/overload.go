@@ -1,0 +1,58 @@
+package holds
+
+import "time"
+
+// If calls arrive faster than a lock can serve them and time limits shed the rest, the first waiter
+// is always about to time out. It would leave while the key is being written for it, and so would
+// the next one, so the lock would do almost no work.
+//
+// A name is therefore overloaded from the moment that its first waiter times out until it has no
+// waiters. During that time, the Table passes over the waiters that are about to time out: it
+// removes them from the list, so that they can't get the lock out of order, and lets them wait for
+// their deadlines.
+
+// marginDivisor caps what a waiter loses by being passed over at a tenth of its limit, however slow
+// etcd is.
+const marginDivisor = 10
+
+// NextWant is like [Table.FirstWant], for a caller that is about to start a waiter's turn. If the
+// name is overloaded, it first passes over the waiters that are about to time out.
+func (r Reservation) NextWant() (want Want, ok bool) {
+	t := r.table
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	rec := r.recordLocked()
+	if rec.overloaded {
+		rec.passOverLocked(t.Delay())
+	}
+	return t.firstWantLocked(rec)
+}
+
+// passOverLocked removes the waiters ahead of the first one that has time for a turn. delay is how
+// long a request may take.
+func (r *record) passOverLocked(delay time.Duration) {
+	next := r.waiters.first
+	for next != nil && next.aboutToTimeOut(delay) {
+		next = r.waiters.after(next)
+	}
+	if next == nil {
+		return // no one has time, so the first waiter may as well try
+	}
+
+	for r.waiters.first != next {
+		w := r.waiters.first
+		r.waiters.remove(w) // w counts as waiting until it leaves
+
+		obstacle := r.obstacleLocked().Past()
+		obstacle.HolderIsStale = true
+		w.passedOver.Store(&obstacle)
+	}
+}
+
+func (w *Waiter) aboutToTimeOut(delay time.Duration) bool {
+	margin := min(delay, w.limit/marginDivisor)
+	return w.timeLeft() < margin
+}
+
+func (w *Waiter) timeLeft() time.Duration { return w.limit - time.Since(w.calledAt) }

@@ -1,0 +1,187 @@
+package locker_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/lockertest"
+)
+
+// A request is one call that a service makes.
+type request struct {
+	client locker.Client
+	number int // in arrival order
+	value  string
+	work   func(context.Context, int64) error
+}
+
+func (r request) do(ctx context.Context) error { return r.client.Do(ctx, "a", r.value, r.work) }
+
+func (r request) doAll(ctx context.Context) error {
+	work := func(ctx context.Context, tokens []int64) error { return r.work(ctx, tokens[0]) }
+	return r.client.DoAll(ctx, []string{"a", "b"}, r.value, work)
+}
+
+func (r request) useSlot(ctx context.Context) error {
+	work := func(ctx context.Context, _ int, token int64) error { return r.work(ctx, token) }
+	return r.client.Semaphore("a", 2).Do(ctx, r.value, work)
+}
+
+func (r request) write(ctx context.Context) error {
+	return r.client.WriteLock("a").Do(ctx, r.value, r.work)
+}
+
+// At ten times its capacity, a lock serves at least three quarters of what it serves with one value
+// and no time limits. Each client's calls keep their order, and the rest fail at their deadlines.
+func TestOverload(t *testing.T) {
+	for what, call := range map[string]func(request, context.Context) error{
+		"Do":        request.do,
+		"DoAll":     request.doAll,
+		"Semaphore": request.useSlot,
+		"WriteLock": request.write,
+	} {
+		for _, replicas := range []int{1, 3, 10} {
+			t.Run(fmt.Sprint(what, "/", replicas), func(t *testing.T) {
+				simulate(t, func(t *testing.T, server *lockertest.Server) {
+					s := service{t: t, call: call}
+					for range replicas {
+						s.replicas = append(s.replicas, newDistantClient(t, server))
+					}
+
+					capacity := s.capacity()
+					served := s.serve(10 * capacity)
+					require.GreaterOrEqual(t, served, 0.75*capacity)
+				})
+			})
+		}
+	}
+}
+
+// Writers that overload a lock don't starve its readers.
+func TestOverload_Readers(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		var reads, failedReads atomic.Int64
+		s := service{t: t, replicas: []locker.Client{newDistantClient(t, server)}}
+		s.call = func(r request, ctx context.Context) error {
+			if r.number%2 == 0 {
+				return r.write(ctx)
+			}
+
+			reads.Add(1)
+			if err := r.client.ReadLock("a").Do(ctx, r.value, noWork); err != nil {
+				failedReads.Add(1)
+			}
+			return nil
+		}
+
+		s.serve(1000)
+		require.Less(t, failedReads.Load(), reads.Load()/2, "most reads should succeed")
+	})
+}
+
+// An uncancelable context is never done, but still reports its parent's deadline.
+type uncancelable struct{ context.Context }
+
+func (uncancelable) Done() <-chan struct{} { return nil }
+func (uncancelable) Err() error            { return nil }
+
+// A wait that can't time out would hang if it were passed over.
+func TestOverload_ContextIsNeverDone(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		held := mustLock(t, c, "a", "v")
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		first := startLock(ctx, c, "a", "v")
+		second := startLock(uncancelable{ctx}, c, "a", "v")
+		third := startLock(t.Context(), c, "a", "v")
+
+		requireDenied(t, (<-first).Err)
+		require.NoError(t, held.Unlock())
+		require.NoError(t, must(t, <-second).Unlock())
+		must(t, <-third)
+	})
+}
+
+// A service makes the same call for every request, on each of its replicas in turn.
+type service struct {
+	t        *testing.T
+	replicas []locker.Client
+	call     func(request, context.Context) error
+}
+
+// workTime is how long a request holds its lock.
+const workTime = 4 * roundTrip
+
+// capacity returns how many calls per second succeed with one value and no time limits.
+func (s service) capacity() float64 {
+	const calls = 40
+	work := func(context.Context, int64) error {
+		time.Sleep(workTime)
+		return nil
+	}
+
+	began := time.Now()
+	var running sync.WaitGroup
+	for i := range calls {
+		r := request{client: s.replicas[i%len(s.replicas)], number: i, value: "v", work: work}
+		running.Go(func() { assert.NoError(s.t, s.call(r, s.t.Context())) })
+	}
+	running.Wait()
+	return calls / time.Since(began).Seconds()
+}
+
+// serve starts calls at random times, at the given rate per second, without waiting for earlier
+// ones. Each has a time limit and its own value. serve returns how many succeed per second once the
+// backlog has built up.
+func (s service) serve(rate float64) float64 {
+	const limit, period = 500 * time.Millisecond, 2 * time.Second
+	from := time.Now().Add(limit)
+	until := from.Add(period)
+
+	var served atomic.Int64
+	lastServed := make([]atomic.Int64, len(s.replicas)) // request numbers
+	handle := func(number int) {
+		replica := number % len(s.replicas)
+		r := request{client: s.replicas[replica].WaitAtMost(limit), number: number, value: fmt.Sprint(number)}
+		r.work = func(context.Context, int64) error {
+			previous := lastServed[replica].Swap(int64(number))
+			assert.LessOrEqual(s.t, previous, int64(number), "a later call was served first")
+			if now := time.Now(); now.After(from) && now.Before(until) {
+				served.Add(1)
+			}
+			time.Sleep(workTime)
+			return nil
+		}
+
+		deadline := time.Now().Add(limit)
+		if err := s.call(r, s.t.Context()); err != nil {
+			assert.ErrorIs(s.t, err, context.DeadlineExceeded)
+			assert.ErrorAs(s.t, err, new(locker.LockDenied))
+			assert.WithinRange(s.t, time.Now(), deadline, deadline.Add(250*time.Millisecond))
+		}
+	}
+
+	random := rand.New(rand.NewPCG(1, 2))
+	var running sync.WaitGroup
+	for number := 0; time.Now().Before(until); number++ {
+		running.Go(func() { handle(number) })
+		gap := random.ExpFloat64() / rate
+		time.Sleep(time.Duration(gap * float64(time.Second)))
+	}
+	running.Wait()
+
+	for _, c := range s.replicas {
+		assert.Zero(s.t, c.Stats().Waiting)
+	}
+	return float64(served.Load()) / period.Seconds()
+}
