@@ -28,7 +28,9 @@ var ErrElsewhere = errors.New("lockergocron: another replica runs the job")
 // lock and should identify the replica.
 //
 // The leader resigns once its scheduler has been stopped or shut down and its running jobs have
-// finished. It also stops leading if it loses the lock or the client is closed.
+// finished. It also resigns when all the jobs that it has run are removed, as with
+// [gocron.WithLimitedRuns], and another replica may then run the same tick. It stops leading if it
+// loses the lock or the client is closed.
 //
 // Each tick runs once, unless leadership changes at that moment. If the leader crashes, no replica
 // runs any jobs until its lock expires, and the ticks in between are skipped. Use
