@@ -94,7 +94,7 @@ type uncancelable struct{ context.Context }
 func (uncancelable) Done() <-chan struct{} { return nil }
 func (uncancelable) Err() error            { return nil }
 
-// A wait that can't time out would hang if it were passed over.
+// A wait that is passed over still gets the lock if its context doesn't enforce its deadline.
 func TestOverload_ContextIsNeverDone(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		c := server.NewClient()
@@ -102,13 +102,14 @@ func TestOverload_ContextIsNeverDone(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		first := startLock(ctx, c, "a", "v")
-		second := startLock(uncancelable{ctx}, c, "a", "v")
+		second := startLock(uncancelable{ctx}, c.WaitAtMost(time.Minute), "a", "second")
 		third := startLock(t.Context(), c, "a", "v")
 
 		requireDenied(t, (<-first).Err)
 		require.NoError(t, held.Unlock())
-		require.NoError(t, must(t, <-second).Unlock())
-		must(t, <-third)
+		require.NoError(t, must(t, <-third).Unlock())
+		must(t, <-second)
+		require.Zero(t, c.Stats().Waiting)
 	})
 }
 

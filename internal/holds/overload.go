@@ -50,6 +50,27 @@ func (r *record) passOverLocked(delay time.Duration) {
 	}
 }
 
+// maxOverdue is how long after its deadline a context is expected to be done. The exact value isn't
+// critical, as long as it is well above a timer's lag.
+const maxOverdue = time.Second
+
+// RejoinIfOverdue puts w at the back of name's waiters, without a deadline, if it was passed over
+// but has not timed out after all. It would otherwise wait forever, as with a context that drops
+// its parent's cancellation but still reports the parent's deadline.
+func (t *Table) RejoinIfOverdue(name string, w *Waiter) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	overdue := -w.timeLeft()
+	if w.passedOver.Load() == nil || overdue < maxOverdue {
+		return
+	}
+
+	w.passedOver.Store(nil)
+	w.limit = noLimit
+	t.enqueueLocked(name, w)
+}
+
 func (w *Waiter) aboutToTimeOut(delay time.Duration) bool {
 	margin := min(delay, w.limit/marginDivisor)
 	return w.timeLeft() < margin
