@@ -3,6 +3,7 @@ package locker_test
 import (
 	"context"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -58,15 +59,32 @@ func TestOverload(t *testing.T) {
 					}
 
 					capacity := s.capacity()
-					served := s.serve(10 * capacity)
-					require.GreaterOrEqual(t, served, 0.75*capacity)
+					for _, values := range []int{1, 4, valuePerCall} {
+						served := s.serve(10*capacity, values)
+						assert.GreaterOrEqual(t, served, 0.75*capacity, "with %d values", values)
+					}
 				})
 			})
 		}
 	}
 }
 
-// Writers that overload a lock don't starve its readers.
+// A client acquires one slot per round trip, so it can overload a semaphore that is never full.
+func TestOverload_FreeSlots(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		s := service{t: t, replicas: []locker.Client{newDistantClient(t, server)}}
+		s.call = func(r request, ctx context.Context) error {
+			work := func(ctx context.Context, _ int, token int64) error { return r.work(ctx, token) }
+			r.client.Semaphore("a", 100).Do(ctx, r.value, work) // a timeout has no holder to blame
+			return nil
+		}
+
+		capacity := s.capacity()
+		require.GreaterOrEqual(t, s.serve(10*capacity, valuePerCall), 0.75*capacity)
+	})
+}
+
+// Writers that overload a lock don't starve readers that have the same time limit.
 func TestOverload_Readers(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
 		var reads, failedReads atomic.Int64
@@ -83,7 +101,7 @@ func TestOverload_Readers(t *testing.T) {
 			return nil
 		}
 
-		s.serve(1000)
+		s.serve(1000 /* calls per second */, valuePerCall)
 		require.Less(t, failedReads.Load(), reads.Load()/2, "most reads should succeed")
 	})
 }
@@ -141,10 +159,13 @@ func (s service) capacity() float64 {
 	return calls / time.Since(began).Seconds()
 }
 
+// valuePerCall is a number of values at which no two calls share one.
+const valuePerCall = math.MaxInt
+
 // serve starts calls at random times, at the given rate per second, without waiting for earlier
-// ones. Each has a time limit and its own value. serve returns how many succeed per second once the
-// backlog has built up.
-func (s service) serve(rate float64) float64 {
+// ones. Each has a time limit, and one of the given number of values. serve returns how many calls
+// succeed per second once the backlog has built up.
+func (s service) serve(rate float64, values int) float64 {
 	const limit, period = 500 * time.Millisecond, 2 * time.Second
 	from := time.Now().Add(limit)
 	until := from.Add(period)
@@ -153,7 +174,11 @@ func (s service) serve(rate float64) float64 {
 	lastServed := make([]atomic.Int64, len(s.replicas)) // request numbers
 	handle := func(number int) {
 		replica := number % len(s.replicas)
-		r := request{client: s.replicas[replica].WaitAtMost(limit), number: number, value: fmt.Sprint(number)}
+		r := request{
+			client: s.replicas[replica].WaitAtMost(limit),
+			number: number,
+			value:  fmt.Sprint(number % values),
+		}
 		r.work = func(context.Context, int64) error {
 			previous := lastServed[replica].Swap(int64(number))
 			assert.LessOrEqual(s.t, previous, int64(number), "a later call was served first")

@@ -41,8 +41,8 @@ func (o Obstacle) Or(earlier Obstacle) Obstacle {
 }
 
 // Encountered returns the obstacle that w ran into during its wait. That is o, or the zero Obstacle
-// if o was cleared before w began to wait. If there is no obstacle now and w was passed over, the
-// one from that moment takes o's place.
+// if o was cleared before w began to wait. For a waiter that was passed over, o defaults to the
+// obstacle at that time.
 func (w *Waiter) Encountered(o Obstacle) Obstacle {
 	if earlier := w.passedOver.Load(); earlier != nil {
 		o = o.Or(*earlier)

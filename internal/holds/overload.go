@@ -4,12 +4,20 @@ import "time"
 
 // If calls arrive faster than a lock can serve them and time limits shed the rest, the first waiter
 // is always about to time out. It would leave while the key is being written for it, and so would
-// the next one, so the lock would do almost no work.
+// the next one, so the lock could do almost no work.
 //
 // A name is therefore overloaded from the moment that its first waiter times out until it has no
 // waiters. During that time, the Table passes over the waiters that are about to time out: it
 // removes them from the list, so that they can't get the lock out of order, and lets them wait for
 // their deadlines.
+
+// A Deadline says how long a [Waiter] has for its turn.
+type Deadline struct {
+	At time.Time // when the caller gives up; zero if it must never be passed over
+
+	// MoreRequests is set if the call has to send more requests by then, once it has this lock.
+	MoreRequests bool
+}
 
 // marginDivisor caps what a waiter loses by being passed over at a tenth of its limit, however slow
 // etcd is.
@@ -29,8 +37,8 @@ func (r Reservation) NextWant() (want Want, ok bool) {
 	return t.firstWantLocked(rec)
 }
 
-// passOverLocked removes the waiters ahead of the first one that has time for a turn. delay is how
-// long a request may take.
+// passOverLocked removes the waiters ahead of the first one that isn't about to time out, if they
+// could waste the turn. delay is how long a request may take.
 func (r *record) passOverLocked(delay time.Duration) {
 	next := r.waiters.first
 	for next != nil && next.aboutToTimeOut(delay) {
@@ -39,15 +47,29 @@ func (r *record) passOverLocked(delay time.Duration) {
 	if next == nil {
 		return // no one has time, so the first waiter may as well try
 	}
+	if !r.mayWasteTurnLocked(next) {
+		return
+	}
 
 	for r.waiters.first != next {
 		w := r.waiters.first
 		r.waiters.remove(w) // w counts as waiting until it leaves
 
 		obstacle := r.obstacleLocked().Past()
-		obstacle.HolderIsStale = true
+		obstacle.HolderIsStale = true // the lock is about to change hands
 		w.passedOver.Store(&obstacle)
 	}
+}
+
+// mayWasteTurnLocked reports whether a waiter ahead of next could waste its turn by timing out. It
+// can't if it needs only the key, and the waiters behind it can use that key as it is.
+func (r *record) mayWasteTurnLocked(next *Waiter) bool {
+	for w := r.waiters.first; w != next; w = r.waiters.after(w) {
+		if w.moreRequests || w.want.Value != next.want.Value {
+			return true
+		}
+	}
+	return false
 }
 
 // maxOverdue is how long after its deadline a context is expected to be done. The exact value isn't

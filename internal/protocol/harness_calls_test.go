@@ -42,7 +42,7 @@ func (c *client) startWait(name string) *waiter { return c.startWaitAs(name, c.n
 // startWaitAs is like startWait, with the given value.
 func (c *client) startWaitAs(name, value string) *waiter {
 	return c.startCall(name, func(ctx context.Context) (*holds.Hold, holds.Obstacle, error) {
-		return c.LockWait(ctx, name, value, nil /* quit */)
+		return c.LockWait(ctx, name, value, nil /* quit */, true /* last */)
 	})
 }
 
