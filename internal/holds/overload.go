@@ -41,7 +41,7 @@ func (r Reservation) NextWant() (want Want, ok bool) {
 // could waste the turn. delay is how long a request may take.
 func (r *record) passOverLocked(delay time.Duration) {
 	next := r.waiters.first
-	for next != nil && next.aboutToTimeOut(delay) {
+	for next != nil && next.aboutToTimeOutLocked(delay) {
 		next = r.waiters.after(next)
 	}
 	if next == nil {
@@ -83,7 +83,7 @@ func (t *Table) RejoinIfOverdue(name string, w *Waiter) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	overdue := -w.timeLeft()
+	overdue := -w.timeLeftLocked()
 	if w.passedOver.Load() == nil || overdue < maxOverdue {
 		return
 	}
@@ -93,9 +93,9 @@ func (t *Table) RejoinIfOverdue(name string, w *Waiter) {
 	t.enqueueLocked(name, w)
 }
 
-func (w *Waiter) aboutToTimeOut(delay time.Duration) bool {
+func (w *Waiter) aboutToTimeOutLocked(delay time.Duration) bool {
 	margin := min(delay, w.limit/marginDivisor)
-	return w.timeLeft() < margin
+	return w.timeLeftLocked() < margin
 }
 
-func (w *Waiter) timeLeft() time.Duration { return w.limit - time.Since(w.calledAt) }
+func (w *Waiter) timeLeftLocked() time.Duration { return w.limit - time.Since(w.calledAt) }
