@@ -46,6 +46,11 @@ func Lock(mu *sync.Mutex) {
 }
 
 func Unlock(mu *sync.Mutex) { mu.Unlock() }
+
+// A PollingLocker makes Cond.Wait poll its mutex too.
+type PollingLocker struct{ *sync.Mutex }
+
+func (l PollingLocker) Lock() { Lock(l.Mutex) }
 `
 
 var (
@@ -76,6 +81,7 @@ var (
 	packageClause = regexp.MustCompile(`(?m)^package \w+$`)
 	lockCall      = regexp.MustCompile(`(?m)^(\t+)([\w.]+)\.Lock\(\)$`)
 	unlockCall    = regexp.MustCompile(`(?m)^(\t+|\t+defer )([\w.]+)\.Unlock\(\)$`)
+	condLiteral   = regexp.MustCompile(`sync\.Cond\{L: (&[\w.]+)\}`)
 )
 
 // injectDelays returns an overlay for the repository in the directory root. It makes the library's
@@ -129,6 +135,7 @@ func (o overlay) replaceLocking(root, folder, lockFunction, unlockFunction strin
 
 		text = lockCall.ReplaceAllString(text, "${1}"+prefix+lockFunction+"(&$2)")
 		text = unlockCall.ReplaceAllString(text, "${1}"+prefix+unlockFunction+"(&$2)")
+		text = condLiteral.ReplaceAllString(text, "sync.Cond{L: "+prefix+"PollingLocker{Mutex: $1}}")
 		o[path] = text
 	}
 	return nil

@@ -19,7 +19,7 @@ func TestInjectDelays(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
 		return path
 	}
-	inLibrary := create("internal/holds/table.go", locking)
+	inLibrary := create("internal/holds/table.go", locking+"var c = sync.Cond{L: &t.mu}\n")
 	inEnvironment := create("internal/simnet/link.go", locking)
 	inSuite := create("tests/simulation/flags_test.go", "package p\n\nconst delayed = false\n")
 	withoutMutex := create("internal/holds/doc.go", "package p\n")
@@ -29,6 +29,7 @@ func TestInjectDelays(t *testing.T) {
 
 	require.Contains(t, files[inLibrary], "package p\nimport delays ")
 	require.Contains(t, files[inLibrary], "\tdelays.LockLater(&t.mu)\n\tdefer delays.UnlockAndPause(&t.mu)\n")
+	require.Contains(t, files[inLibrary], "sync.Cond{L: delays.PollingLocker{Mutex: &t.mu}}")
 	require.Contains(t, files[inEnvironment], "\tdelays.Lock(&t.mu)\n\tdefer delays.Unlock(&t.mu)\n")
 	require.Equal(t, "package p\n\nconst delayed = true\n", files[inSuite])
 	require.NotContains(t, files, withoutMutex)
