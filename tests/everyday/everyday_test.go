@@ -107,9 +107,8 @@ func TestReal(t *testing.T) {
 
 	// A cluster on an overloaded machine isn't healthy, so each healthy one runs alone. If a member
 	// stalls, its clients fail over, and it logs warnings about the requests that they abandon.
-	healthyCalls, healthyCommands, failures := realCells()
-	runAll(healthyCalls, 1)
-	runAll(healthyCommands, 1)
+	healthy, failures := realCells()
+	runAll(healthy, 1)
 
 	// More clusters would saturate two cores, which adds overload to every failure.
 	clusters := 3

@@ -17,7 +17,7 @@ type realCell struct {
 }
 
 // realCells returns the cells that the flags select. The slow failures come before the others.
-func realCells() (healthyCalls, healthyCommands, failures []realCell) {
+func realCells() (healthy, failures []realCell) {
 	var slow, others []realCell
 	for i, s := range situations {
 		for _, auth := range auths {
@@ -30,10 +30,10 @@ func realCells() (healthyCalls, healthyCommands, failures []realCell) {
 			cell := realCell{situation: s, auth: auth, salt: uint64(i)}
 			switch {
 			case s.healthy:
-				healthyCalls = append(healthyCalls, cell.onlyCalls())
+				healthy = append(healthy, cell.onlyCalls())
 				commandsByDefault := s.name == "healthy" && auth == password
 				if *full || commandsByDefault {
-					healthyCommands = append(healthyCommands, cell.onlyCommands())
+					healthy = append(healthy, cell.onlyCommands())
 				}
 			case s.slow:
 				slow = append(slow, cell)
@@ -42,7 +42,7 @@ func realCells() (healthyCalls, healthyCommands, failures []realCell) {
 			}
 		}
 	}
-	return healthyCalls, healthyCommands, append(slow, others...)
+	return healthy, append(slow, others...)
 }
 
 func (c realCell) onlyCalls() realCell {
