@@ -161,6 +161,19 @@ func TestDecide(t *testing.T) {
 			{s, view(four, span(0, 11), span(0, 3)), wait},
 			{2 * s, view(four, span(0, 11), span(0, 3)), start(12, 13, 14)},
 		}},
+		{"a partition that is freed as this replica takes another waits a second", 1, 4, []step{
+			{0, view(group(4, 4), []int{0, 1, 3}, span(0, 1)), wait},
+			{s, view(group(4, 4), []int{0, 1, 3}, span(0, 1)), start(2)},
+			{s, view(group(4, 4), span(0, 2), span(0, 2)), wait},
+			{2*s - 1, view(group(4, 4), span(0, 2), span(0, 2)), wait},
+			{2 * s, view(group(4, 4), span(0, 2), span(0, 2)), start(3)},
+		}},
+		{"a partition that is freed as another replica takes one waits a second", 1, 4, []step{
+			{0, view(group(4, 4), []int{0, 1, 3}, span(0, 1)), wait},
+			{s / 2, view(group(4, 4), span(0, 2), span(0, 1)), wait},
+			{s/2 + s - 1, view(group(4, 4), span(0, 2), span(0, 1)), wait},
+			{s/2 + s, view(group(4, 4), span(0, 2), span(0, 1)), start(3)},
+		}},
 		{"a lock request in flight postpones a takeover", 1, 16, []step{
 			{0, view(four, span(0, 11), span(0, 3)), wait},
 			{s, acquiring(view(four, span(0, 11), span(0, 3))), wait},
