@@ -99,7 +99,7 @@ func TestFinished_Endless(t *testing.T) {
 	for _, c := range cases {
 		etcdtest.ReceiveWithin(t, c.ended, time.Minute+soon)
 		require.Equal(t, c.status, c.process.status(t))
-		advice := "terminated processes that the command left running: \\d+ \\(sleep\\); .*`wait`.* PID.* -leave-running"
+		advice := "terminated processes that the command left running: \\d+ \\(sleep\\); .*stop them.*`wait`.* PID.* -leave-running"
 		require.Regexp(t, advice, c.all(t))
 
 		if c.tick != "" {
