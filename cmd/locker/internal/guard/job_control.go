@@ -72,7 +72,7 @@ func (c *child) askForTerminal() {
 			"use fg, or move any pipe into the command")
 	})
 
-	if !startedByWrapper(c.runGroup) {
+	if !wrapperAwaitsStop(c.runGroup) {
 		// A shell responds to a stop by taking the terminal away from the job. That would undo a
 		// simultaneous fg, or suspend a make -j in which another run's command has the terminal.
 		return
