@@ -108,6 +108,7 @@ func FuzzParseRecord(f *testing.F) {
 	for _, status := range []string{
 		"", "null", "[]", `{"tick":1}`, `{"tick":"2026-01-05T02:00:00Z","next":"0000-01-01T00:00:00+23:00"}`,
 		`{"tick":"2026-01-05T03:00:00+01:00","failing_since":"0000-01-01T00:00:00+23:00"}`,
+		`{"tick":"2026-01-05T02:00:00Z","unfinished":{"runs":-1,"began":"0000-01-01T00:00:00+23:00"}}`,
 		Record{}.Succeed(runOn(0), runOn(1).Tick).format(),
 	} {
 		f.Add([]byte(FormatRun(monday, monday, "v")), []byte(status))
@@ -122,5 +123,9 @@ func FuzzParseRecord(f *testing.F) {
 		failed := r.Fail(attemptOn(1, Failed))
 		again, _ := ParseRecord(tick, nil, &mvccpb.KeyValue{Value: []byte(failed.format())})
 		require.Equal(t, failed.Attempt, again.Attempt)
+
+		begun := r.Begin(monday, monday)
+		again, _ = ParseRecord(tick, nil, &mvccpb.KeyValue{Value: []byte(begun.format())})
+		require.Equal(t, begun.Unfinished, again.Unfinished)
 	})
 }

@@ -346,6 +346,46 @@ func TestClockIsSetBackDuringBackoff(t *testing.T) {
 	require.Equal(t, Run, s.decide(&r, now.Add(minBackoff)).Action)
 }
 
+// A job with jitter crashes on every run, and its replica restarts. Each new tick ends the backoff
+// and runs within its jitter, but a new draw of the same tick doesn't end it.
+func TestCrashesWithJitter(t *testing.T) {
+	const interval, jitter, restart = 5 * time.Minute, 100 * time.Second, 5 * time.Second
+	next := jittered(at(interval, 0), jitter, rand.New(rand.NewPCG(1, 2)))
+	var s store
+	s.deploy(next, 0, time.Minute)
+
+	starts := map[time.Time][]time.Time{} // by the tick without its jitter
+	for now := epoch; now.Before(epoch.Add(101 * interval)); now = now.Add(restart) {
+		r := New(next, now)
+		if d := s.decide(&r, now); d.Action == Run {
+			s.write(r.Record().Begin(d.Tick, now))
+			base := d.Tick.Truncate(interval)
+			starts[base] = append(starts[base], now)
+		}
+	}
+
+	require.Len(t, starts, 100)
+	for base, times := range starts {
+		require.LessOrEqual(t, times[0].Sub(base), jitter)
+		if base.After(epoch.Add(2 * interval)) { // by now, the backoff is longer than the interval
+			require.Len(t, times, 1)
+		}
+	}
+}
+
+// Crashes on a replica whose clock is ahead don't hold up the others until their clocks catch up.
+func TestCrashesWithAFasterClock(t *testing.T) {
+	var s store
+	s.deploy(at(day, 0), 0, time.Minute)
+	tick := epoch.Add(day)
+	for range suspiciousRuns {
+		record, _ := s.read()
+		s.write(record.Begin(tick, tick.Add(time.Hour)))
+	}
+
+	require.Equal(t, []time.Duration{day}, s.deploy(at(day, 0), day, day+time.Minute))
+}
+
 // A replica with a slow clock leaves the record alone.
 func TestClockIsBehind(t *testing.T) {
 	var s store
