@@ -43,6 +43,9 @@ func (s *jobs) begin(j *job, run *jobRun) {
 
 	s.checkRunsAlone(j, run)
 	s.checkNotRepeated(j, run)
+	if j == &s.scheduled {
+		s.beginScheduledLocked(run)
+	}
 	j.running = append(j.running, run)
 }
 
@@ -55,6 +58,9 @@ func (s *jobs) end(j *job, run *jobRun, err error) {
 	if i := slices.Index(j.running, run); i >= 0 {
 		j.running = slices.Delete(j.running, i, i+1)
 	}
+	if j == &s.scheduled {
+		s.crashes.freedAt = time.Now() // a run outlasts its lock if an operator deletes that
+	}
 	if run.finished {
 		j.done = append(j.done, run)
 	} else {
@@ -65,6 +71,8 @@ func (s *jobs) end(j *job, run *jobRun, err error) {
 // committed tracks each job's lock and last completed tick, and checks every write of the tick and
 // the record.
 func (s *jobs) committed(events []*mvccpb.Event, _ bool) {
+	s.net.Committed(events)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -72,13 +80,16 @@ func (s *jobs) committed(events []*mvccpb.Event, _ bool) {
 		for _, e := range events {
 			switch key := string(e.Kv.Key); {
 			case key == j.name && e.Type == mvccpb.DELETE:
+				s.endTermLocked(j)
 				j.lock = 0
 			case key == j.name:
 				j.lock = e.Kv.ModRevision
+				s.beginTermLocked(j, e.Kv)
 			case key == j.name+"/.once":
 				s.storeTickLocked(j, e.Kv)
 			case key == j.name+"/.once/status":
 				s.checkRecord(j, e.Kv)
+				s.storeStatusLocked(j, e.Kv)
 			}
 		}
 	}
