@@ -2,10 +2,12 @@ package command
 
 import (
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -26,6 +28,45 @@ func TestStart_Removed(t *testing.T) {
 	require.NoError(t, os.Remove(copied))
 	holder.signal(t, os.Interrupt)
 	require.Zero(t, p.status(t))
+}
+
+// GOGC=off reaches the command, but `locker run` and its guard still collect garbage.
+func TestStart_GarbageCollection(t *testing.T) {
+	t.Parallel()
+	script := `echo "GOGC=$GOGC"; exec sleep 300`
+	cmd := exec.Command(program, "run", etcdtest.NewName(), "--", "sh", "-c", script)
+	cmd.Env = []string{"GOGC=off", "GODEBUG=gctrace=1"}
+
+	// Both processes copy the environment, so a large one fills their heaps right away.
+	for i := range 15 {
+		cmd.Env = append(cmd.Env, fmt.Sprint("PADDING", i, "=", strings.Repeat("x", 100_000)))
+	}
+
+	// The traces of the two processes interleave, so use a socket that tells who wrote each part.
+	ends, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	require.NoError(t, err)
+	defer unix.Close(ends[0])
+	require.NoError(t, unix.SetsockoptInt(ends[0], unix.SOL_SOCKET, unix.SO_PASSCRED, 1))
+	output := os.NewFile(uintptr(ends[1]), "output")
+	defer output.Close()
+	cmd.Stdout, cmd.Stderr = output, output
+	launch(t, cmd, machines)
+
+	written := map[int32]string{} // by PID
+	etcdtest.EventuallyWithin(t, soon, "two processes collect garbage, and the command runs", func() bool {
+		text, control := make([]byte, 4096), make([]byte, unix.CmsgSpace(unix.SizeofUcred))
+		n, _, _, _, err := unix.Recvmsg(ends[0], text, control, unix.MSG_DONTWAIT)
+		if err == nil {
+			messages, err := unix.ParseSocketControlMessage(control)
+			require.NoError(t, err)
+			writer, err := unix.ParseUnixCredentials(&messages[0])
+			require.NoError(t, err)
+			written[writer.Pid] += string(text[:n])
+		}
+
+		all := strings.Join(slices.Collect(maps.Values(written)), "\n")
+		return strings.Count(all, "gc 1 @") == 2 && strings.Contains(all, "GOGC=off")
+	})
 }
 
 // copyProgram copies the locker binary into an otherwise empty directory, and returns its path. It
