@@ -52,19 +52,31 @@ func TestVersions(t *testing.T) {
 	}
 }
 
-// testTicks runs the same job on clients of two versions, each of which fails its first run. No
-// tick may run again after it has succeeded. If interval is nonzero, it is the time between ticks,
-// and no tick may be skipped.
+// testTicks runs a new job on clients of two versions.
 func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 	t.Parallel()
+	runTicks(t, ticksJob{endpoints: machines, name: etcdtest.NewName(), interval: interval}, programs...)
+}
+
+// A ticksJob is a job for the program ticks.
+type ticksJob struct {
+	endpoints []string
+	name      string
+	user      string        // USER:PASSWORD, or empty
+	interval  time.Duration // if nonzero, the time between ticks, none of which may be skipped
+}
+
+// runTicks runs a job on several clients of each program, each of which fails its first run. No
+// tick may run again after it has succeeded.
+func runTicks(t *testing.T, job ticksJob, programs ...string) {
 	const clients, runs = 3, 3 // clients per version, and successful runs per client
-	name := etcdtest.NewName()
 	store := filepath.Join(t.TempDir(), "store")
 
 	var running []*exec.Cmd
 	for i := range clients * len(programs) {
 		program := programs[i%len(programs)]
-		cmd := exec.Command(program, strings.Join(machines, ","), name, strconv.Itoa(i), store, strconv.Itoa(runs))
+		cmd := exec.Command(program, strings.Join(job.endpoints, ","), job.name, strconv.Itoa(i), store, strconv.Itoa(runs))
+		cmd.Env = append(os.Environ(), "ETCDCTL_USER="+job.user)
 		cmd.Stderr = os.Stderr
 		require.NoError(t, cmd.Start())
 		t.Cleanup(func() {
@@ -88,8 +100,8 @@ func testTicks(t *testing.T, interval time.Duration, programs ...string) {
 		require.NoError(t, err)
 
 		require.Greater(t, tick, finished, "%s", text)
-		if interval > 0 && finished > 0 {
-			require.Equal(t, finished+interval.Milliseconds(), tick, "%s", text)
+		if job.interval > 0 && finished > 0 {
+			require.Equal(t, finished+job.interval.Milliseconds(), tick, "%s", text)
 		}
 
 		outcomes[succeeded]++

@@ -4,7 +4,8 @@
 //
 // The job's first run fails. The program exits after RUNS more runs, because on a busy machine one
 // client would otherwise get every tick. Each run appends its tick, and whether it succeeded, to
-// the file STORE. The program calls Once, or Schedule if it is built with the tag "schedule".
+// the file STORE. The program calls Once, or Schedule if it is built with the tag "schedule". With
+// that tag, it logs in if ETCDCTL_USER is set to USER:PASSWORD.
 package main
 
 import (
@@ -28,9 +29,15 @@ func main() {
 
 var errFirst = errors.New("the first run fails")
 
+const timeout, ttl = 10, 60 // seconds
+
+// connect returns a client for the endpoints.
+var connect = func(endpoints []string) (locker.Client, error) {
+	return locker.New(endpoints, timeout, ttl, context.Background())
+}
+
 func run(endpoints []string) error {
-	const timeout, ttl = 10, 60 // seconds
-	client, err := locker.New(endpoints, timeout, ttl, context.Background())
+	client, err := connect(endpoints)
 	if err != nil {
 		return err
 	}
