@@ -69,11 +69,12 @@ func (c *Client) watchDoor(ctx context.Context, name string, found func()) error
 func (c *Client) watchQueue(ctx context.Context, h *holds.Hold, retrier *Retrier, found func()) error {
 	prefix := keys.QueueOf(h.Name) + keys.QueueInfix
 
-	changed := func(e etcd.Event) {
+	changed := func(e etcd.Event) error {
 		isNew := !e.Deleted && e.KV.ModRevision > h.Token // a watch may replay older changes
 		if isNew && c.waitsFor(h, e.KV) {
 			found()
 		}
+		return nil
 	}
 	read := func(missed bool) error {
 		if !missed {
