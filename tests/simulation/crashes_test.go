@@ -171,7 +171,7 @@ func (p *crashingReplica) disturbCount(ctx context.Context, method string, req, 
 	switch p.net.Rand("count", p.name, time.Since(p.start)).IntN(20) {
 	case 0:
 		time.Sleep(time.Millisecond) // the rejection's round trip
-		p.notice("etcd rejects the count of replica %s", p.name)
+		p.rejectCount(p.name)
 		return status.Error(codes.PermissionDenied, "denied by a proxy")
 
 	case 1:

@@ -30,6 +30,7 @@ type term struct {
 	warnings   int  // about unfinished runs
 	ran        bool // the callback was called
 	lost       bool // an operator has deleted the lock
+	uncounted  bool // the request that counts the run was rejected
 	toldOfLoss bool // the replica has received a response that shows that the lock is gone
 }
 
@@ -68,7 +69,9 @@ func (s *jobs) endTermLocked(j *job) {
 		return
 	}
 
-	if t := s.crashes.termOf(j.lock); t.ran || t.lost || t.writes > 0 {
+	t := s.crashes.termOf(j.lock)
+	s.checkRanUncounted(t)
+	if t.ran || t.lost || t.writes > 0 {
 		s.crashes.freedAt = time.Now()
 	}
 }
@@ -108,6 +111,14 @@ func (s *jobs) beginScheduledLocked(run *jobRun) {
 	if s.crashBackoffEnd(t.before).After(s.crashes.freedAt.Add(maxRetryDelay)) {
 		s.crashes.backoffs++
 	}
+}
+
+// rejectCount records that the request that counts a replica's run is being rejected.
+func (s *jobs) rejectCount(replica string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.note("etcd rejects the count of replica %s", replica)
+	s.crashes.termBy(replica).uncounted = true
 }
 
 // toldOfLoss records that a response has told a replica that it no longer holds the lock.

@@ -53,6 +53,13 @@ func (s *jobs) checkStillHeld(t *term) {
 	}
 }
 
+// checkRanUncounted checks at the end of a term that a run started even if it couldn't be counted.
+func (s *jobs) checkRanUncounted(t *term) {
+	if t.uncounted && !t.ran && time.Now().After(s.settled) {
+		s.broken("replica %s skipped a run because its count was rejected", t.by)
+	}
+}
+
 // checkWarned checks that a replica warns once before a run that follows unfinished ones, and
 // before no other run.
 func (s *jobs) checkWarned(t *term) {
@@ -80,8 +87,8 @@ func (s *jobs) checkBackedOff(before keys.Record, run *jobRun) {
 }
 
 // checkNotDelayed checks that a due tick waits for nothing but the lock and a backoff. One
-// unfinished run causes no backoff, none lasts past the next tick, and a count that can't be
-// written doesn't hold up the run. before is the record before any run that is starting.
+// unfinished run causes no backoff, and none lasts past the next tick. before is the record before
+// any run that is starting.
 func (s *jobs) checkNotDelayed(before keys.Record) {
 	if !s.crashing {
 		return // checkPunctual covers the other seeds
