@@ -13,7 +13,7 @@ type job struct {
 	name    string
 	lock    int64     // the ModRevision of the job's lock; 0 if the lock is free
 	stored  time.Time // the last completed tick, as stored in etcd
-	failed  int64     // the token of the last failed run
+	failed  int64     // the highest token of a failed run
 	first   time.Time // the first tick that was stored
 	running []*jobRun
 	done    []*jobRun // finished runs, including those that panicked
@@ -64,7 +64,7 @@ func (s *jobs) end(j *job, run *jobRun, err error) {
 	if run.finished {
 		j.done = append(j.done, run)
 	} else {
-		j.failed = run.token
+		j.failed = max(j.failed, run.token) // a run whose lock was deleted may end after the next
 	}
 }
 
