@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/job"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/lockertest"
@@ -104,6 +105,30 @@ func TestList_Detached(t *testing.T) {
 		readLifetimes(t.Context(), c, held, state.Holder.IsDetached)
 		expect(", detached, expires in 1m39s", `,"detached":true,"expires_in":99`)
 	})
+}
+
+// Every listing of jobs shows three unfinished runs, and none shows fewer.
+func TestList_Unfinished(t *testing.T) {
+	began := time.Date(2026, 1, 31, 2, 0, 0, 0, time.Local)
+	after := func(runs int) string {
+		unfinished := keys.Unfinished{Runs: runs, Tick: began, Began: began}
+		jobs := []job.Job{{Name: "db", Record: keys.Record{Unfinished: unfinished}}}
+
+		var out strings.Builder
+		require.NoError(t, listClients(&out, nil, jobs))
+		require.NoError(t, listJobs(&out, nil, jobs))
+		require.NoError(t, listJobsJSON(&out, nil, jobs))
+		return out.String()
+	}
+
+	require.Equal(t, after(0), after(1))
+	require.Equal(t, after(0), after(2))
+	require.NotContains(t, after(0), "unfinished")
+	require.Equal(t, `db  last success: none, 3 unfinished runs (the last began at 2026-01-31 02:00)
+NAME  LAST FINISHED RUN
+db    none, 3 unfinished runs (the last began at 2026-01-31 02:00)
+{"name":"db","tick":"","unfinished":3}
+`, after(3))
 }
 
 func TestList_WideCharacters(t *testing.T) {

@@ -30,7 +30,8 @@ waiters, the locks that have been held longest, and idle jobs.
             time until it expires unless it is extended.
   LAST RUN  When the job last succeeded, or its last tick if that time was not
             recorded. If the last run failed, how long the job has been
-            failing.
+            failing. If three or more runs in a row are unfinished, as after
+            crashes, their number; such a job also counts as failing.
 
 A read-write lock, a semaphore or a Share is summarized in one row, which
 shows the oldest acquisition and the least recently renewed lease, and names

@@ -39,6 +39,14 @@ func failed(r keys.Record, outcome keys.Outcome) keys.Record {
 	return r.Fail(keys.Attempt{Tick: now, Ended: now.Add(-time.Hour), Outcome: outcome}).Record
 }
 
+// unfinished returns the record after n runs without a result. The last began ten minutes ago.
+func unfinished(r keys.Record, n int) keys.Record {
+	for range n {
+		r = r.Begin(now, now.Add(-10*time.Minute)).Record
+	}
+	return r
+}
+
 // free looks up a lock's holder, and never finds one.
 func free(string) string { return "" }
 
@@ -67,6 +75,35 @@ func TestJobs_One(t *testing.T) {
 	}
 
 	require.Equal(t, `CRITICAL: "a\nb\x7c" has never succeeded`, statusLine(job.Job{Name: "a\nb|"}))
+}
+
+// Three unfinished runs make a job failing, which is critical only if it is late or new.
+func TestJobs_Unfinished(t *testing.T) {
+	const (
+		success = "db last succeeded 5h ago, at 2026-01-31 21:20 by db-2:47"
+		runs    = ", 3 unfinished runs (the last began at 2026-02-01 02:10)"
+	)
+	recent := ended(now.Add(-5 * time.Hour))
+	for want, record := range map[string]keys.Record{
+		"OK: " + success: recent,
+		"OK: " + success + ", failing since 2026-02-01 01:20":                          failed(recent, keys.Failed),
+		"CRITICAL: db is late: last succeeded 27h ago, at 2026-01-30 23:20 by db-2:47": ended(now.Add(-27 * time.Hour)),
+		"CRITICAL: db has never succeeded":                                             {Tick: day, Next: now.Add(-time.Hour)},
+	} {
+		require.Equal(t, want+runs, statusLine(job.Job{Name: "db", Record: unfinished(record, 3)}))
+
+		// A run in progress is no sign of trouble, and neither is the retry after one crash.
+		before := []job.Job{{Name: "db", Record: record}}
+		for _, n := range []int{1, 2} {
+			running := []job.Job{{Name: "db", Record: unfinished(record, n)}}
+			require.Equal(t, statusLine(before...), statusLine(running...))
+			require.Equal(t, Metrics(before, now, 0), Metrics(running, now, 0))
+		}
+	}
+
+	good := job.Job{Name: "good", Record: recent}
+	crashing := job.Job{Name: "db", Record: unfinished(recent, 3)}
+	require.Equal(t, "OK: "+success+runs, statusLine(good, crashing))
 }
 
 // By default, a job may take its recorded interval plus 2h, and never less than 26h.
@@ -122,7 +159,7 @@ func TestJobs_ManyLate(t *testing.T) {
 	for _, long := range []string{"", strings.Repeat("é", 5000), strings.Repeat("\x00|", 5000)} {
 		jobs := []job.Job{{Name: "good", Record: ended(now)}}
 		for i := range 1000 {
-			record := ended(now.AddDate(0, 0, -9))
+			record := unfinished(failed(ended(now.AddDate(0, 0, -9)), keys.Panicked), 3)
 			record.Success.Value += long
 			jobs = append(jobs, job.Job{Name: fmt.Sprint("job", i, long), Record: record})
 		}
@@ -158,11 +195,13 @@ func TestJobs_MissingPermission(t *testing.T) {
 func TestJobs_Headline(t *testing.T) {
 	failing := job.Job{Record: failed(ended(now), keys.Failed)}
 	unknown := job.Job{Record: tickOnly(time.Unix(0, 1))}
+	crashing := job.Job{Record: unfinished(ended(now), 3)}
 	late := job.Job{}
 	for want, jobs := range map[string][]job.Job{
 		"OK: 4 of 4 jobs are failing but not late yet: ": {failing, failing, failing, failing},
 		"UNKNOWN: 1 of 4 jobs is in an unknown state: ":  {failing, failing, failing, unknown},
 		"CRITICAL: 2 of 4 jobs are late or failing: ":    {unknown, unknown, failing, late},
+		"CRITICAL: 3 of 4 jobs are late or failing: ":    {unknown, crashing, failing, late},
 	} {
 		require.Regexp(t, "^"+want+".*; and 1 more$", statusLine(jobs...))
 	}
@@ -178,7 +217,7 @@ func TestMetrics(t *testing.T) {
 		{Name: "wrong clock", Record: ended(now.AddDate(1, 0, 0))},
 	}
 
-	require.Equal(t, `# HELP locker_job_deadline_timestamp_seconds Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.
+	require.Equal(t, `# HELP locker_job_deadline_timestamp_seconds Unix time at which the job becomes late, or 0 if it has only failed or crashed, or its state is unknown.
 # TYPE locker_job_deadline_timestamp_seconds gauge
 locker_job_deadline_timestamp_seconds{lock="db"} 1769920260
 locker_job_deadline_timestamp_seconds{lock="\"a\\\"b\\n\""} 0
@@ -209,6 +248,8 @@ func TestMetrics_AgreeWithStatus(t *testing.T) {
 		started,
 		failed(started, keys.Failed),
 		failed(ended(now), keys.Failed),
+		unfinished(started, 3),
+		unfinished(ended(now), 3),
 	} {
 		for _, within := range []time.Duration{0, 3 * time.Hour, 100 * time.Hour} {
 			jobs := []job.Job{{Name: "db", Record: record}}

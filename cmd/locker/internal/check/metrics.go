@@ -21,7 +21,7 @@ func Metrics(jobs []job.Job, now time.Time, within time.Duration) string {
 
 	deadlines := gauge{
 		name: "locker_job_deadline_timestamp_seconds",
-		help: "Unix time at which the job becomes late, or 0 if it has only failed or its state is unknown.",
+		help: "Unix time at which the job becomes late, or 0 if it has only failed or crashed, or its state is unknown.",
 		timeOf: func(j job.Job) time.Time {
 			limit := cmp.Or(within, defaultLimit(j))
 			return deadline(j, limit)

@@ -162,6 +162,39 @@ func TestView_Trouble(t *testing.T) {
 	require.Contains(t, lines[5], "frozen")
 }
 
+// A job with three unfinished runs is sorted and counted as failing, and its count fits in 80
+// columns. With fewer, it looks like any other job.
+func TestView_Unfinished(t *testing.T) {
+	hourAgo := epoch.Add(-time.Hour)
+	succeeded := keys.Record{}.Succeed(keys.Success{Tick: hourAgo, Ended: hourAgo}, epoch).Record
+	failed := succeeded.Fail(keys.Attempt{Tick: epoch, Ended: epoch, Outcome: keys.Failed}).Record
+	started := keys.Record{Tick: hourAgo, Next: epoch}
+
+	for _, record := range []keys.Record{succeeded, failed, started} {
+		after := func(runs int) []string {
+			record.Unfinished = keys.Unfinished{Runs: runs, Tick: epoch, Began: epoch}
+			status := keys.Update{Record: record}.Puts("report", keys.RecordKeys)[0].GetRequestPut()
+			v := viewOf(mirrorOf(
+				kv("shop/locks/orders/1234567", "orders-7d9f8b6c5d-abcde:1", 1, 1),
+				kv("shop/locks/orders/1234567/.waiting/2", "orders-7d9f8b6c5d-fghij:1", 2, 2),
+				kv("frozen", "web-1:17", 3, 3),
+				kv("report/.once", keys.FormatTick(hourAgo), 4, 0),
+				kv(string(status.Key), string(status.Value), 4, 0),
+			))
+			v.lifetimes = lifetimes{1: renewedAgo(1), 3: renewedAgo(11)}
+			return screen(t, v, 80, 24, 3*time.Minute)
+		}
+
+		require.Equal(t, after(0), after(1))
+		require.Equal(t, after(0), after(2))
+		for _, runs := range []int{3, 1000} {
+			lines := after(runs)
+			require.Equal(t, "02:03:00|2 held, 1 waiting|1 unresponsive, 1 failing|q: quit", lines[0])
+			require.Equal(t, fmt.Sprintf("report|%d unfinished", runs), lines[3])
+		}
+	}
+}
+
 // A writer waits from when it joins the queue, and holds the lock from when the last reader leaves.
 func TestView_WriterAges(t *testing.T) {
 	for _, deleteFirst := range []bool{true, false} {
