@@ -127,6 +127,28 @@ func TestJobs_DefaultLimit(t *testing.T) {
 	}
 }
 
+// A new job whose first run hangs or never starts is late 2h after its first tick, or after a
+// shorter limit.
+func TestJobs_NewJobLimit(t *testing.T) {
+	started := keys.Record{Tick: day, Next: now}
+	for within, limit := range map[time.Duration]time.Duration{
+		0:                2 * time.Hour,
+		6 * time.Hour:    2 * time.Hour,
+		10 * time.Minute: 10 * time.Minute,
+	} {
+		for _, record := range []keys.Record{started, unfinished(started, 1)} {
+			jobs := []job.Job{{Name: "db", Record: record}}
+			deadline := now.Add(limit)
+
+			status, _ := Jobs(jobs, deadline, within, free)
+			require.Equal(t, Unknown, status, within)
+			status, _ = Jobs(jobs, deadline.Add(time.Second), within, free)
+			require.Equal(t, Critical, status, within)
+			require.Contains(t, Metrics(jobs, now, within), fmt.Sprintf(`{lock="db"} %d`, deadline.Unix()))
+		}
+	}
+}
+
 // Each panic completes a tick, but the age still counts from the last success.
 func TestJobs_AlwaysPanics(t *testing.T) {
 	record := ended(day)
