@@ -373,6 +373,31 @@ func TestCrashesWithJitter(t *testing.T) {
 	}
 }
 
+// A replica that is waiting after a failure tells that backoff from the one after crashes, although
+// the record shows unfinished runs during both.
+func TestIsCrashBackoff(t *testing.T) {
+	var s store
+	s.deploy(at(day, 0), 0, time.Minute)
+	r := New(at(day, 0), epoch)
+	now := epoch.Add(day)
+
+	d := s.decide(&r, now)
+	r, update := r.Finish(d, keys.Failed, now, now, "v")
+	s.write(update)
+	for range suspiciousRuns { // on other replicas
+		record, _ := s.read()
+		s.write(record.Begin(d.Tick, now))
+	}
+
+	d = s.decide(&r, now)
+	require.Equal(t, BackOff, d.Action)
+	require.False(t, r.IsCrashBackoff(d))
+
+	d = s.decide(&r, d.Until)
+	require.True(t, r.IsCrashBackoff(d))
+	require.WithinDuration(t, now.Add(minCrashBackoff), d.Until, 0)
+}
+
 // Crashes on a replica whose clock is ahead don't hold up the others until their clocks catch up.
 func TestCrashesWithAFasterClock(t *testing.T) {
 	var s store
