@@ -30,7 +30,9 @@ Locks are not reentrant: a locker run or acquire with the same NAME waits for
 this lock, even in the script that holds it.
 
 If acquire fails, is interrupted or cannot write the token, it releases the
-lock and exits with an error. Run locker help for the exit statuses.`,
+lock and exits with an error. Save the token with a plain assignment, because
+export token=$(...) and echo "$(...)" succeed even if acquire fails. Run
+locker help for the exit statuses.`,
 	setUp: func(in *invocation) func([]string) error {
 		options := run.NewDetachOptions(in.ownFlags)
 		return func(args []string) error {

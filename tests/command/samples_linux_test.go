@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -201,6 +202,76 @@ func TestSample_PipelineOutage(t *testing.T) {
 	for d, p := range pipelines {
 		assert.Zero(t, p.status(t), p.Args)
 		expect(t, exitNotFound, "", "get", d.name)
+	}
+}
+
+// workflowSample returns the steps for GitHub Actions, with d's lock name.
+func workflowSample(t *testing.T, d *sampleDir) workflow {
+	t.Helper()
+	steps := strings.ReplaceAll(pageSample(t, "GITHUB_ENV"), "deploy/web", d.name)
+	return workflow{dir: d.dir, steps: steps}
+}
+
+// The steps for GitHub Actions release the lock after a failed deployment.
+func TestSample_WorkflowFails(t *testing.T) {
+	t.Parallel()
+	d := newSampleDir(t, "bash")
+	d.stub(t, "deploy.sh", "exit 3")
+
+	outcomes, _ := workflowSample(t, d).run(t)
+	require.Equal(t, []outcome{stepSucceeded, stepFailed, stepSucceeded}, outcomes)
+	expect(t, exitNotFound, "", "get", d.name)
+}
+
+// GitHub Actions cancels a step by sending its shell SIGINT, and later SIGTERM. Either signal ends
+// the wait for the lock, or stops the deployment and its children before the lock is released.
+func TestSample_WorkflowCanceled(t *testing.T) {
+	t.Parallel()
+
+	// Handle SIGINT, so that the steps don't inherit it as ignored from a shell.
+	ignored := make(chan os.Signal, 1)
+	signal.Notify(ignored, unix.SIGINT)
+	t.Cleanup(func() { signal.Stop(ignored) })
+
+	for _, s := range []unix.Signal{unix.SIGINT, unix.SIGTERM} {
+		t.Run("waiting/"+s.String(), func(t *testing.T) {
+			t.Parallel()
+			d := newSampleDir(t, "bash")
+			hold(t, d.name)
+
+			w := workflowSample(t, d)
+			w.during = func(_ int, shell *process) {
+				awaitKeys(t, d.name+"/.waiting/", 1)
+				shell.signal(t, s)
+			}
+			outcomes, _ := w.run(t)
+
+			require.Equal(t, []outcome{stepFailed, stepSkipped, stepSkipped}, outcomes)
+			awaitKeys(t, d.name+"/.waiting/", 0)
+		})
+
+		t.Run("deploying/"+s.String(), func(t *testing.T) {
+			t.Parallel()
+			d := newSampleDir(t, "bash")
+			l := newLife(t)
+			d.stub(t, "deploy.sh", l.script()+"sh -c 'echo ready; exec sleep 300'; echo deployed")
+
+			var overlap <-chan bool
+			w := workflowSample(t, d)
+			w.during = func(index int, shell *process) {
+				const deployment = 1
+				if index == deployment {
+					l.awaitStart(t)
+					shell.awaitOutput(t, "ready\n")
+					overlap = rival(t, d.name, l)
+					shell.signal(t, s)
+				}
+			}
+			outcomes, _ := w.run(t)
+
+			require.Equal(t, []outcome{stepSucceeded, stepFailed, stepSucceeded}, outcomes)
+			requireNoOverlap(t, overlap)
+		})
 	}
 }
 
