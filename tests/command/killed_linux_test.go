@@ -157,7 +157,9 @@ func TestKilled_SSH(t *testing.T) {
 		require.NoError(t, err)
 
 		require.Equal(t, exitLost, p.status(t))
-		warned := strings.Contains(p.all(t), "the remote command may still be running; use ssh -tt to prevent this")
+		const warning = "the remote command may still be running; use ssh -tt to prevent this, " +
+			"and write files on the remote host"
+		warned := strings.Contains(p.all(t), warning)
 		require.Equal(t, flag == "-t", warned)
 	}
 }

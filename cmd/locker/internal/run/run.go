@@ -186,7 +186,8 @@ func (o *Options) sshWarning() string {
 	if filepath.Base(o.argv[0]) != "ssh" || slices.Contains(o.argv, "-tt") {
 		return ""
 	}
-	return " (the remote command may still be running; use ssh -tt to prevent this)"
+	return " (the remote command may still be running; use ssh -tt to prevent this, " +
+		"and write files on the remote host, because -tt corrupts redirected output)"
 }
 
 // reportSignal prints a message if a signal terminated the command unexpectedly. It returns err
