@@ -229,7 +229,8 @@ func TestJobs_Headline(t *testing.T) {
 	}
 }
 
-// Names are escaped, and an unknown time is 0 so that it raises an alert.
+// Names are escaped, and an unknown time is 0 so that it raises an alert. The help texts must stay
+// as they are; see [gauge].
 func TestMetrics(t *testing.T) {
 	jobs := []job.Job{
 		{Name: "db", Record: ended(day.Add(151 * time.Minute))},
