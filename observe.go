@@ -15,8 +15,9 @@ import (
 // Stats is a snapshot of a client's health and metrics, as returned by [Client.Stats]. Counters are
 // cumulative and never decrease. Semaphore slots count as locks throughout.
 type Stats struct {
-	// Err is nil if the client is healthy, as far as it knows. Otherwise it is the reason the
-	// client cannot acquire locks right now. In JSON, it is encoded as its message.
+	// Err is nil if the client is connected and renewing its lease, although calls can still fail
+	// if etcd is full or denies access to a lock's keys. Otherwise Err is the reason the client
+	// cannot acquire locks right now. In JSON, it is encoded as its message.
 	Err error
 
 	// Remaining is how long the client will keep its locks if etcd stops responding now.

@@ -57,7 +57,7 @@ func TestStats(t *testing.T) {
 	})
 }
 
-// Stats reports whether the client can acquire locks, and how long it will keep the ones it holds.
+// Stats reports whether the client is renewing its lease, and how long it will keep its locks.
 // The client logs each change in health, but not every failed attempt.
 func TestHealth_Outage(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
