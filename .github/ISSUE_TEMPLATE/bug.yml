@@ -32,6 +32,6 @@ body:
     attributes:
       label: Logs
       description: >-
-        Paste locker's log with LOCKER_DEBUG=1 set, and the etcd members' logs from around the same time. locker's log contains
-        lock names, but no lock values or passwords.
+        Paste locker's log at the Debug level (for the CLI or a client without a logger, set LOCKER_DEBUG=1), and the etcd
+        members' logs from around the same time. locker's log contains lock names, but no lock values or passwords.
       render: text
