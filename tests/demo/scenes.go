@@ -139,7 +139,7 @@ func (d *demo) handoff(ctx context.Context) error {
 	d.say("B calls LockWait and joins the queue (etcd key %q)", entry)
 
 	began := time.Now()
-	if err := d.a.Unlock(name, nil); err != nil {
+	if err := old.Unlock(); err != nil {
 		return err
 	}
 	report := <-reports
@@ -155,7 +155,7 @@ func (d *demo) handoff(ctx context.Context) error {
 	if err := d.guard(ctx, "A's stale", name, old, false /* succeeds */); err != nil {
 		return err
 	}
-	return d.b.Unlock(name, nil)
+	return report.Unlock()
 }
 
 // guard checks the outcome of a transaction that is guarded by the report's fencing token.
