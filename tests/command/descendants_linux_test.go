@@ -19,6 +19,7 @@ func TestDescendants(t *testing.T) {
 	for how, script := range map[string]string{
 		"timeout":                       "timeout 1h sleep 300; true",
 		"setsid":                        "setsid --wait sleep 300; true",
+		"short commands":                "timeout 1h sh -c 'while :; do env true; done'; true",
 		"a daemon":                      "(setsid sleep 300 &); sleep 300",
 		"a daemon that ignores SIGTERM": "(setsid sh -c 'trap \"\" TERM; while :; do sleep 0.05; done' &); sleep 300",
 	} {

@@ -23,6 +23,7 @@ func TestFinished(t *testing.T) {
 		"two jobs":                 `sleep 2 & (sleep 3; echo whole >"$0") &`,
 		"a process substitution":   `exec > >(text=$(cat); sleep 3; echo "$text" >"$0"); echo whole`,
 		"a separate process group": `timeout 1h sh -c 'sleep 3; echo whole >"$0"' "$0" &`,
+		"short commands":           `timeout 1h bash -c 'while ((SECONDS < 3)); do env true; done; echo whole >"$0"' "$0" &`,
 		"a separate session":       `(setsid --wait sh -c 'sleep 3; echo whole >"$0"' "$0"; true) &`,
 		"a failed command":         `(sleep 3; echo whole >"$0") & exit 3`,
 		"a stopped job":            `(sleep 3; echo whole >"$0") & kill -STOP $!; (sleep 1; kill -CONT $!) &`,
