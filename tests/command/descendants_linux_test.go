@@ -98,6 +98,27 @@ func TestDescendants_UnrelatedProcess(t *testing.T) {
 	require.Equal(t, 3, p.status(t))
 }
 
+// An orphan that reuses the command's PID doesn't replace the command's exit status with its own.
+func TestDescendants_ReusedPID(t *testing.T) {
+	t.Parallel()
+	namespaces := []string{"--pid", "--fork", "--kill-child", "--mount-proc"}
+	skipUnlessRuns(t, unshare(namespaces, "sh", "-c", "echo 100 >/proc/sys/kernel/ns_last_pid"))
+
+	// The job has its own process group, which frees the command's PID. It exits before its child.
+	const command = `set -m; sh -c "$0" $$ & exit 0`
+	const job = `while [ -e /proc/$0 ]; do sleep 0.01; done
+		echo $(($0 - 1)) >/proc/sys/kernel/ns_last_pid
+		{ while [ -e /proc/$$ ]; do sleep 0.01; done; exit 7; } &
+		echo "command $0 . orphan $! ."`
+	cmd := unshare(namespaces, program, "run", etcdtest.NewName(), "--", "bash", "-c", command, job)
+	p := launch(t, cmd, machines)
+
+	if printedPID(t, p, "orphan") != printedPID(t, p, "command") {
+		t.Skip("a new thread took the PID first")
+	}
+	require.Zero(t, p.status(t))
+}
+
 // A process that is about to exit on its own, such as a tee that has reached EOF, gets time to
 // flush its output.
 func TestDescendants_Lingering(t *testing.T) {
