@@ -2,11 +2,15 @@ package guard
 
 import (
 	"os"
+	"os/exec"
 	"runtime"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/proc"
 )
 
 var moved bool // the main goroutine ran on a thread other than the main thread
@@ -33,4 +37,26 @@ func TestMain(m *testing.M) {
 // the thread that started it exits.
 func TestGuard_Thread(t *testing.T) {
 	require.False(t, moved)
+}
+
+// However many orphans have exited, reap returns when its time is up, so that the guard can check
+// its deadline. Those that it leaves for later aren't reported as stuck in the kernel.
+func TestReap_OutOfTime(t *testing.T) {
+	for range 3 {
+		orphan := exec.Command("true")
+		require.NoError(t, orphan.Start())
+		defer orphan.Process.Release()
+
+		// WNOWAIT leaves the process for reap to collect.
+		require.NoError(t, unix.Waitid(unix.P_PID, orphan.Process.Pid, nil, unix.WEXITED|unix.WNOWAIT, nil))
+	}
+	now := proc.Clock()
+	c := &child{killedAt: now}
+
+	require.False(t, c.reap(now))
+	c.warnIfStuck(now + time.Hour)
+	require.False(t, c.warned)
+
+	require.True(t, c.reap(now+time.Hour))
+	require.False(t, c.unreaped)
 }
