@@ -78,15 +78,15 @@ func withArgument(t *testing.T, text string) (pids []int) {
 	return pids
 }
 
-// scanBlocker returns the prefix of a shell script that mounts a named pipe over init's status
-// file, and the path of that pipe. Any scan of /proc then blocks until a writer has opened and closed
-// the pipe. The script needs its own mount namespace; see [unshare].
-func scanBlocker(t *testing.T) (script, pipe string) {
+// scanBlocker returns the prefix of a shell script that mounts a named pipe over a file in /proc,
+// and the path of that pipe. A scan that reads the file then blocks until a writer has opened and
+// closed the pipe. The script needs its own mount namespace; see [unshare].
+func scanBlocker(t *testing.T, file string) (script, pipe string) {
 	t.Helper()
-	pipe = filepath.Join(t.TempDir(), "status")
+	pipe = filepath.Join(t.TempDir(), "pipe")
 	require.NoError(t, unix.Mkfifo(pipe, 0o600))
 
-	script = "mount --bind " + pipe + " /proc/1/status || exit; "
+	script = "mount --bind " + pipe + " " + file + " || exit; "
 	skipUnlessRuns(t, unshare([]string{"--mount"}, "sh", "-c", script))
 	return script, pipe
 }
