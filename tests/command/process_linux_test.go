@@ -1,6 +1,7 @@
 package command
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -89,6 +90,48 @@ func scanBlocker(t *testing.T, file string) (script, pipe string) {
 	script = "mount --bind " + pipe + " " + file + " || exit; "
 	skipUnlessRuns(t, unshare([]string{"--mount"}, "sh", "-c", script))
 	return script, pipe
+}
+
+// finishScans lets the scans that a [scanBlocker] blocks finish, until the guard reports that it
+// has killed the command. The first scan takes at least as long as delay.
+func finishScans(t *testing.T, p *process, pipe string, delay time.Duration) {
+	t.Helper()
+	etcdtest.EventuallyWithin(t, soon, "the guard has killed the command", func() bool {
+		scan, err := os.OpenFile(pipe, os.O_WRONLY|unix.O_NONBLOCK, 0) // fails unless there is a reader
+		if err == nil {
+			time.Sleep(delay)
+			delay = 0
+			scan.Close()
+		}
+		return strings.Contains(p.output.String(), "the command was killed")
+	})
+}
+
+// hideChildren is the prefix of a command's script that hides the kernel's lists of the guard's
+// children. The script needs its own mount namespace; see [unshare].
+const hideChildren = "mount -t tmpfs tmpfs /proc/$PPID/task || exit; "
+
+// preempt gives processes real-time priority on the CPU of the guard's main thread. Whenever a
+// signal from the guard wakes one of them, it runs before the guard can send the next.
+func preempt(t *testing.T, guard int, pids []int) {
+	t.Helper()
+	var allowed, one unix.CPUSet
+	require.NoError(t, unix.SchedGetaffinity(guard, &allowed))
+	cpu := 0
+	for !allowed.IsSet(cpu) {
+		cpu++
+	}
+	one.Set(cpu)
+	require.NoError(t, unix.SchedSetaffinity(guard, &one))
+
+	for _, pid := range pids {
+		require.NoError(t, unix.SchedSetaffinity(pid, &one))
+		err := unix.SchedSetAttr(pid, &unix.SchedAttr{Policy: unix.SCHED_FIFO, Priority: 1}, 0)
+		if errors.Is(err, unix.EPERM) {
+			t.Skipf("real-time priority is unavailable: %v", err)
+		}
+		require.NoError(t, err)
+	}
 }
 
 // A runFault is something that goes wrong with `locker run` while it holds a lock.
