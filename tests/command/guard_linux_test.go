@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -32,6 +33,31 @@ func TestGuard_Killed(t *testing.T) {
 			requireNoOverlap(t, overlap)
 			require.Equal(t, exitOther, p.status(t))
 			require.Contains(t, p.all(t), "its guard process died")
+		})
+	}
+}
+
+// When `locker run` kills a pipeline in place of its guard, the reader doesn't see its input end
+// between two signals.
+func TestGuard_KilledWithAPipeline(t *testing.T) {
+	t.Parallel()
+	for where, command := range map[string]string{
+		"in the command's group": idleWriter + " | " + eagerReader,
+		// The writer is deeper in the process tree, so it is killed first.
+		"a writer in another group": "{ setsid " + idleWriter + "; true; } | " + eagerReader,
+	} {
+		t.Run(where, func(t *testing.T) {
+			t.Parallel()
+			l := newLife(t)
+			reacted := filepath.Join(t.TempDir(), "reacted")
+
+			p := start(t, machines, "run", etcdtest.NewName(), "--", "bash", "-c", l.script()+command, reacted)
+			p.awaitOutput(t, "ready")
+			preempt(t, p.Process.Pid, l.processes())
+
+			killGuard(t, p)
+			l.awaitExit(t)
+			require.NoFileExists(t, reacted)
 		})
 	}
 }

@@ -111,18 +111,18 @@ func finishScans(t *testing.T, p *process, pipe string, delay time.Duration) {
 // children. The script needs its own mount namespace; see [unshare].
 const hideChildren = "mount -t tmpfs tmpfs /proc/$PPID/task || exit; "
 
-// preempt gives processes real-time priority on the CPU of the guard's main thread. Whenever a
-// signal from the guard wakes one of them, it runs before the guard can send the next.
-func preempt(t *testing.T, guard int, pids []int) {
+// preempt gives processes real-time priority on the CPU of the sender's main thread. Whenever its
+// signal wakes one of them, that process runs before the sender can send the next.
+func preempt(t *testing.T, sender int, pids []int) {
 	t.Helper()
 	var allowed, one unix.CPUSet
-	require.NoError(t, unix.SchedGetaffinity(guard, &allowed))
+	require.NoError(t, unix.SchedGetaffinity(sender, &allowed))
 	cpu := 0
 	for !allowed.IsSet(cpu) {
 		cpu++
 	}
 	one.Set(cpu)
-	require.NoError(t, unix.SchedSetaffinity(guard, &one))
+	require.NoError(t, unix.SchedSetaffinity(sender, &one))
 
 	for _, pid := range pids {
 		require.NoError(t, unix.SchedSetaffinity(pid, &one))
