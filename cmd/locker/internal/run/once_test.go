@@ -53,6 +53,16 @@ func TestRunOnce_NextTick(t *testing.T) {
 	}
 }
 
+// A longer interval can start before the last completed tick, so the note about the skipped run
+// doesn't blame only the clocks.
+func TestLaterTickNote_ChangedInterval(t *testing.T) {
+	const day = 24 * time.Hour
+	midnight := time.Date(2024, time.May, 1, 0, 0, 0, 0, time.UTC)
+	o := Options{tick: midnight, every: cli.Duration(day)}
+
+	require.Regexp(t, "-every or -from .* clocks", o.laterTickNote(midnight.Add(9*time.Hour)))
+}
+
 // If a signal kills a job's command, the run records the failure, but an unresponsive etcd delays
 // its exit by no more than cleanupTimeout in total.
 func TestRunOnce_KilledBySignal(t *testing.T) {
