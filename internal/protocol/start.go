@@ -1,0 +1,97 @@
+package protocol
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/PumpkinSeed/locker/internal/etcd"
+	"github.com/PumpkinSeed/locker/internal/holds"
+	"github.com/PumpkinSeed/locker/internal/keys"
+)
+
+// Start returns a Client, after checking the connection by granting a lease. Canceling ctx closes
+// the Client.
+func Start(ctx context.Context, config Config) (*Client, error) {
+	c, err := newClient(ctx, config)
+	if err != nil {
+		return nil, err
+	}
+
+	stop := context.AfterFunc(ctx, func() {
+		c.ctxCanceled.Store(true) // so that errors can say why the client is closed
+		c.Close()
+	})
+	context.AfterFunc(c.open, func() { stop() }) // ctx may outlive the client
+
+	if err := c.connect(); err != nil {
+		c.cancelLive(holds.ErrClosed) // there is nothing to release
+		c.Close()                     // its error would only repeat err
+		return nil, err
+	}
+	c.tasks.Go(c.monitor)
+	return c, nil
+}
+
+// connect waits for the first login and the first lease, and checks that the endpoints are usable.
+func (c *Client) connect() error {
+	limit, err := c.etcd.Start(c.open)
+	if err == nil {
+		err = c.ensureLease(limit)
+	}
+
+	// A full etcd grants no lease. Reads need none, and Lock will ask for one again.
+	if err != nil && !errors.Is(err, rpctypes.ErrNoSpace) {
+		return err
+	}
+	return c.etcd.Usable()
+}
+
+// newClient returns a Client that has no lease yet.
+func newClient(ctx context.Context, config Config) (c *Client, err error) {
+	c = &Client{
+		config:    config,
+		log:       config.Log,
+		sources:   map[string]*source{},
+		closeDone: make(chan struct{}),
+	}
+	c.readerID.Store(rand.Uint64()) // random, so that clients' reader keys don't collide
+
+	// These don't inherit ctx's cancellation, so that Close can release the locks after ctx is
+	// done.
+	c.live, c.cancelLive = context.WithCancelCause(context.WithoutCancel(ctx))
+	c.open, c.cancelOpen = context.WithCancelCause(c.live)
+
+	c.names = holds.NewTable(c.open, &c.tasks, config.Log)
+	c.names.NewOwner = c.newOwner
+	c.names.ReleaseQuit = c.releaseQuit
+	c.names.Delay = func() time.Duration { return c.etcd.Delay() } // c.etcd is set below
+	c.names.Changed = config.Changed
+	c.names.Hidden = keys.IsRW // callers see only parts of a door or a reader key
+
+	c.etcd, err = etcd.New(config.Etcd, etcd.Config{
+		TTL:     config.TTL,
+		Timeout: config.Timeout,
+		Log:     config.Log,
+		Open:    c.open,
+		Live:    c.live,
+		OnLost:  c.names.LoseAll,
+		Attend:  c.attend, // runs each lease's janitor and sweeper
+	}, c.awaitsEvents)
+	return c, err
+}
+
+// newOwner starts the owner goroutine for a lock or a semaphore's queue.
+func (c *Client) newOwner(state *holds.Owner) {
+	o := &owner{Owner: state, client: c, goal: oneLock{Client: c, name: state.Name}}
+	if keys.IsSlotQueue(state.Name) {
+		o.goal = slots{Client: c, name: state.Name}
+	}
+	c.tasks.Go(o.run)
+}
+
+// awaitsEvents reports whether this client is waiting in any queue.
+func (c *Client) awaitsEvents() bool { return c.names.Counts.Queued.Load() > 0 }
