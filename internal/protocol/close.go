@@ -15,11 +15,12 @@ import (
 // maxOneByOne is the longest that Close spends releasing locks individually.
 const maxOneByOne = time.Second
 
-// Close releases all locks and revokes the leases, within the client's timeout.
-//
-// It first releases the locks individually, so that they are handed to their waiters. That phase is
-// limited to [maxOneByOne] or half the timeout, whichever is less. Revoking the leases then
-// releases the remaining locks.
+// errCallbacks is the error of a Close that can't wait any longer.
+var errCallbacks = errors.New("a callback is still running, and keeps its lock until it returns")
+
+// Close waits for running callbacks, releases all locks and revokes the leases, within the client's
+// timeout. If a callback outlasts that, Close returns an error, and the client finishes closing
+// when the callback has returned.
 func (c *Client) Close() error {
 	if c.closeFinished.Load() {
 		// closeDone may belong to a synctest bubble, and receiving from it outside that bubble is
@@ -27,33 +28,60 @@ func (c *Client) Close() error {
 		return c.closeErr
 	}
 
-	first := c.closeCalled.CompareAndSwap(false, true)
-	if !first {
-		// A sync.Once would wait on a mutex, which stops the clock of a synctest bubble, so the
-		// timers of the first call would never fire.
-		<-c.closeDone
+	c.beginClosing(0 /* grace */)
+	syncutil.Notify(c.closeCalled)
+
+	// Wait a little longer than c.close takes, so that it times out first if there are no callbacks.
+	patience := max(c.etcd.Timeout+maxWrapUp, c.etcd.Timeout) // the sum can overflow
+	select {
+	case <-c.closeDone:
 		return c.closeErr
+	case <-time.After(patience):
+	}
+	if c.names.AwaitsCallback() {
+		return errCallbacks
 	}
 
-	defer close(c.closeDone)
-	c.closeErr = c.close()
-	c.closeFinished.Store(true)
+	c.cancelLive(etcd.ErrNoAnswer) // the callbacks have used up part of the time
+	<-c.closeDone
 	return c.closeErr
 }
 
-// close implements [Client.Close]. It runs only once.
-func (c *Client) close() error {
+// beginClosing starts to close the client, unless that has already begun. Holders that aren't
+// callbacks get the grace period to release their locks.
+func (c *Client) beginClosing(grace time.Duration) {
+	first := c.closing.CompareAndSwap(false, true)
+	if !first {
+		return
+	}
+
+	c.cancelOpen(holds.ErrClosed)
+	leases := c.etcd.Leases() // revoke these even if they are lost from now on
+	d := c.names.Drain(grace == 0 /* onlyForCallbacks */)
+	go func() {
+		defer close(c.closeDone)
+
+		kept := c.drain(d, grace)
+		c.closeErr = c.close(kept, leases)
+		c.closeFinished.Store(true)
+	}()
+}
+
+// close releases all locks, including the ones that drain has kept, and revokes the leases, within
+// the client's timeout. It runs only once.
+//
+// It first releases the locks individually, so that they are handed to their waiters. That phase is
+// limited to [maxOneByOne] or half the timeout, whichever is less. Revoking the leases then
+// releases the remaining locks.
+func (c *Client) close(kept []*holds.Hold, leases []*etcd.Lease) error {
 	timeout := time.AfterFunc(c.etcd.Timeout, func() { c.cancelLive(etcd.ErrNoAnswer) })
 	defer timeout.Stop()
-	c.cancelOpen(holds.ErrClosed)
-
-	leases := c.etcd.Leases() // revoke these even if they are lost from now on
 
 	// Individual releases hand the locks to their waiters. Keep at least half of the timeout for
 	// revoking the leases, which releases the rest.
 	releaseTime := min(c.etcd.Timeout/2, maxOneByOne)
 	releaseDeadline := time.Now().Add(releaseTime)
-	c.releaseOneByOne(releaseDeadline)
+	c.releaseOneByOne(kept, releaseDeadline)
 
 	// The releases run as tasks. Wait for them until the deadline, and for any remaining tasks
 	// after the revocation.
@@ -74,10 +102,10 @@ func (c *Client) close() error {
 	return err
 }
 
-// releaseOneByOne ends every Hold, and releases the locks in the background. It starts no release
-// after the deadline.
-func (c *Client) releaseOneByOne(deadline time.Time) {
-	ended := c.names.EndAll()
+// releaseOneByOne ends every Hold, and releases their locks and the kept ones in the background. It
+// starts no release after the deadline.
+func (c *Client) releaseOneByOne(kept []*holds.Hold, deadline time.Time) {
+	ended := append(kept, c.names.EndAll()...)
 
 	// Skip the locks that have an owner, which is already releasing them. They are the ones that
 	// probably have waiters in other clients.

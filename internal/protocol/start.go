@@ -14,7 +14,7 @@ import (
 )
 
 // Start returns a Client, after checking the connection by granting a lease. Canceling ctx closes
-// the Client.
+// the Client, and gives the holders one TTL to release their locks.
 func Start(ctx context.Context, config Config) (*Client, error) {
 	c, err := newClient(ctx, config)
 	if err != nil {
@@ -23,7 +23,7 @@ func Start(ctx context.Context, config Config) (*Client, error) {
 
 	stop := context.AfterFunc(ctx, func() {
 		c.ctxCanceled.Store(true) // so that errors can say why the client is closed
-		c.Close()
+		c.beginClosing(c.config.TTL)
 	})
 	context.AfterFunc(c.open, func() { stop() }) // ctx may outlive the client
 
@@ -53,10 +53,12 @@ func (c *Client) connect() error {
 // newClient returns a Client that has no lease yet.
 func newClient(ctx context.Context, config Config) (c *Client, err error) {
 	c = &Client{
-		config:    config,
-		log:       config.Log,
-		sources:   map[string]*source{},
-		closeDone: make(chan struct{}),
+		config:      config,
+		log:         config.Log,
+		sources:     map[string]*source{},
+		parent:      ctx,
+		closeCalled: make(chan struct{}, 1),
+		closeDone:   make(chan struct{}),
 	}
 	c.readerID.Store(rand.Uint64()) // random, so that clients' reader keys don't collide
 
@@ -67,7 +69,7 @@ func newClient(ctx context.Context, config Config) (c *Client, err error) {
 
 	c.names = holds.NewTable(c.open, &c.tasks, config.Log)
 	c.names.NewOwner = c.newOwner
-	c.names.ReleaseQuit = c.releaseQuit
+	c.names.ReleaseQuit = c.releaseAll
 	c.names.Delay = func() time.Duration { return c.etcd.Delay() } // c.etcd is set below
 	c.names.Changed = config.Changed
 	c.names.Hidden = keys.IsRW // callers see only parts of a door or a reader key

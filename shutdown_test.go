@@ -1,0 +1,467 @@
+package locker_test
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/lockertest"
+)
+
+// closeLimit is the longest that Close may take with the default timeout.
+const closeLimit = 5*time.Second + slack
+
+// A program has a client that was created with its shutdown context.
+type program struct {
+	locker.Client
+	ctx    context.Context
+	cancel context.CancelFunc
+}
+
+func newProgram(t *testing.T, config clientv3.Config) program {
+	t.Helper()
+	ctx, cancel := context.WithCancel(context.Background())
+	c, err := locker.NewFromConfig(ctx, config, int64(lockertest.TTL/time.Second))
+	require.NoError(t, err)
+	t.Cleanup(func() {
+		cancel()
+		c.Close()
+	})
+	return program{Client: c, ctx: ctx, cancel: cancel}
+}
+
+// newGatedProgram returns a program whose transactions go through the gate.
+func newGatedProgram(t *testing.T, server *lockertest.Server, gate txnGate) program {
+	config := server.Config()
+	config.DialOptions = append(config.DialOptions, intercept(func(ctx context.Context, req any, send func() error) error {
+		txn, _ := req.(*pb.TxnRequest)
+		return gate.hook(ctx, txn, send)
+	}))
+	return newProgram(t, config)
+}
+
+// shutdowns lists the ways to close a client. Neither waits for the result.
+var shutdowns = map[string]func(program){
+	"cancel": func(p program) { p.cancel() },
+	"Close":  func(p program) { go p.Close() },
+}
+
+type (
+	workFunc = func(context.Context) error
+	workCall = func(context.Context, locker.Client, workFunc) error
+)
+
+func plainWork(w workFunc) func(context.Context, int64) error {
+	return func(ctx context.Context, _ int64) error { return w(ctx) }
+}
+
+func slotWork(w workFunc) func(context.Context, int, int64) error {
+	return func(ctx context.Context, _ int, _ int64) error { return w(ctx) }
+}
+
+// workCalls lists the methods that run a callback under something named "name".
+var workCalls = map[string]workCall{
+	"Do": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.Do(ctx, "name", "v", plainWork(w))
+	},
+	"TryDo": func(ctx context.Context, c locker.Client, w workFunc) error {
+		_, err := c.TryDo(ctx, "name", "v", plainWork(w))
+		return err
+	},
+	"DoAll": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.DoAll(ctx, []string{"a", "name", "z"}, "v", func(ctx context.Context, _ []int64) error { return w(ctx) })
+	},
+	"Lead": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.Lead(ctx, "name", "v", plainWork(w))
+	},
+	"reader": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.ReadLock("name").Do(ctx, "v", plainWork(w))
+	},
+	"writer": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.WriteLock("name").Do(ctx, "v", plainWork(w))
+	},
+	"writer's TryDo": func(ctx context.Context, c locker.Client, w workFunc) error {
+		_, err := c.WriteLock("name").TryDo(ctx, "v", plainWork(w))
+		return err
+	},
+	"slot": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.Semaphore("name", 1).Do(ctx, "v", slotWork(w))
+	},
+	"slot's TryDo": func(ctx context.Context, c locker.Client, w workFunc) error {
+		_, err := c.Semaphore("name", 1).TryDo(ctx, "v", slotWork(w))
+		return err
+	},
+	"Share": func(ctx context.Context, c locker.Client, w workFunc) error {
+		return c.Share(ctx, "name", "v", 1, slotWork(w))
+	},
+	"Once": func(ctx context.Context, c locker.Client, w workFunc) error {
+		_, err := c.Once(ctx, "name", "v", time.Now().Truncate(time.Hour), plainWork(w))
+		return err
+	},
+	"Schedule": func(ctx context.Context, c locker.Client, w workFunc) error {
+		job := func(ctx context.Context, _ time.Time, _ int64) error { return w(ctx) }
+		return c.Schedule(ctx, "name", "v", every(10*time.Second), job)
+	},
+}
+
+// successorOf returns a call that waits for the lock of the named one.
+func successorOf(name string) workCall {
+	switch name {
+	case "TryDo", "DoAll":
+		name = "Do"
+	case "reader", "writer's TryDo":
+		name = "writer"
+	case "slot's TryDo":
+		name = "slot"
+	}
+	return workCalls[name]
+}
+
+// untilCanceled returns work that needs the given time to stop once its context is canceled.
+func untilCanceled(running *atomic.Bool, stopTime time.Duration) workFunc {
+	return func(ctx context.Context) error {
+		running.Store(true)
+		defer running.Store(false)
+
+		<-ctx.Done()
+		time.Sleep(stopTime)
+		return ctx.Err()
+	}
+}
+
+// leased returns the keys that have a lease.
+func leased(t *testing.T, server *lockertest.Server) (keys []string) {
+	t.Helper()
+	resp, err := server.Etcd().Get(t.Context(), "\x00", clientv3.WithFromKey())
+	require.NoError(t, err)
+	for _, kv := range resp.Kvs {
+		if kv.Lease != 0 {
+			keys = append(keys, string(kv.Key))
+		}
+	}
+	return keys
+}
+
+// A closing client keeps a lock for as long as its callback runs, and the successor starts soon
+// afterward.
+func TestShutdown_Callback(t *testing.T) {
+	t.Parallel()
+	const (
+		stopTime = 2 * lockertest.TTL
+		takeOver = 11 * time.Second // Schedule polls
+	)
+
+	for name, call := range workCalls {
+		for how, shutDown := range shutdowns {
+			t.Run(name+", "+how, func(t *testing.T) {
+				simulate(t, func(t *testing.T, server *lockertest.Server) {
+					p := newProgram(t, server.Config())
+					var running atomic.Bool
+					ended := start(func() error { return call(p.ctx, p.Client, untilCanceled(&running, stopTime)) })
+					time.Sleep(20 * time.Second) // until the first tick, and until Share has settled
+					require.True(t, running.Load())
+
+					ctx, stop := context.WithTimeout(t.Context(), time.Second+stopTime+takeOver)
+					defer stop()
+					var succeeded atomic.Bool
+					next := start(func() error {
+						return successorOf(name)(ctx, server.NewClient(), func(context.Context) error {
+							assert.False(t, running.Load(), "the callbacks overlap")
+							succeeded.Store(true)
+							stop()
+							return nil
+						})
+					})
+					time.Sleep(time.Second)
+
+					shutDown(p)
+					require.Error(t, <-ended)
+					<-next
+					require.True(t, succeeded.Load(), "the successor never began")
+				})
+			})
+		}
+	}
+}
+
+// A call on a closing client returns only after the release, because the program may exit next.
+func TestShutdown_CallAwaitsTheRelease(t *testing.T) {
+	t.Parallel()
+	for name, call := range workCalls {
+		for how, shutDown := range shutdowns {
+			t.Run(name+", "+how, func(t *testing.T) {
+				simulate(t, func(t *testing.T, server *lockertest.Server) {
+					config := server.Config()
+					config.DialOptions = append(config.DialOptions, delayRequests(roundTrip))
+					p := newProgram(t, config)
+					defer time.Sleep(time.Second) // for the requests in flight
+
+					var running atomic.Bool
+					ended := start(func() error { return call(p.ctx, p.Client, untilCanceled(&running, time.Second)) })
+					time.Sleep(20 * time.Second)
+					require.True(t, running.Load())
+
+					shutDown(p)
+					<-ended
+					require.Empty(t, leased(t, server))
+				})
+			})
+		}
+	}
+}
+
+// So does Unlock, whether or not Close has already begun the release.
+func TestShutdown_UnlockAwaitsTheRelease(t *testing.T) {
+	t.Parallel()
+	for name, unlock := range map[string]func(program, locker.Report) error{
+		"Client": func(p program, _ locker.Report) error { return p.Unlock("name", nil) },
+		"Report": func(_ program, r locker.Report) error { return r.Unlock() },
+	} {
+		for how, shutDown := range shutdowns {
+			t.Run(name+", "+how, func(t *testing.T) {
+				simulate(t, func(t *testing.T, server *lockertest.Server) {
+					release := newTxnGate(isDeleteOp)
+					p := newGatedProgram(t, server, release)
+					r := mustLock(t, p.Client, "name", "v")
+					shutDown(p)
+					synctest.Wait()
+
+					unlocked := start(func() error { return unlock(p, r) })
+					require.Empty(t, unlocked)
+
+					release.open()
+					require.ErrorIs(t, <-unlocked, locker.ErrClosed)
+					require.Empty(t, leased(t, server))
+				})
+			})
+		}
+	}
+}
+
+// After the constructor's context is canceled, a holder that isn't a callback is told immediately,
+// but keeps its lock until it releases it, for at most one TTL.
+func TestShutdown_Grace(t *testing.T) {
+	t.Parallel()
+	const working = lockertest.TTL - time.Second
+
+	for how, release := range map[string]func(p program, r locker.Report, quit chan bool){
+		"Client.Unlock": func(p program, _ locker.Report, quit chan bool) { p.Unlock("name", quit) },
+		"Report.Unlock": func(_ program, r locker.Report, _ chan bool) { r.Unlock() },
+		"close":         func(_ program, _ locker.Report, quit chan bool) { close(quit) },
+		"send":          func(_ program, _ locker.Report, quit chan bool) { trySend(quit) },
+		"Close":         func(p program, _ locker.Report, _ chan bool) { p.Close() },
+		"never":         func(program, locker.Report, chan bool) { time.Sleep(lockertest.TTL - working) },
+	} {
+		t.Run(how, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				p := newProgram(t, server.Config())
+				quit := make(chan bool)
+				for range 5 { // lost locks, which must not take the value
+					lose(server, must(t, p.Lock("name", "v", quit)))
+				}
+				r := must(t, p.Lock("name", "v", quit))
+
+				p.cancel()
+				synctest.Wait()
+				require.ErrorIs(t, r.Cause(), locker.ErrClosed)
+
+				p.Unlock("name", make(chan bool)) // not the holder
+				time.Sleep(working)
+				requireKeyCount(t, server, "name", 1)
+
+				release(p, r, quit)
+				requireKeyCount(t, server, "name", 0)
+				leases, err := server.Etcd().Leases(t.Context())
+				require.NoError(t, err)
+				require.Empty(t, leases.Leases, "the client has not finished closing")
+			})
+		})
+	}
+}
+
+// If a callback outlasts Close, the other locks are released at once, and the client finishes
+// closing when the callback returns.
+func TestShutdown_CallbackOutlastsClose(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		mustLock(t, c, "plain", "v")
+		var running atomic.Bool
+		ended := start(func() error { return workCalls["Do"](t.Context(), c, untilCanceled(&running, time.Minute)) })
+
+		began := time.Now()
+		closed := start(c.Close)
+		require.Equal(t, []string{"name"}, leased(t, server))
+		require.ErrorContains(t, <-closed, "a callback is still running")
+		require.LessOrEqual(t, time.Since(began), closeLimit)
+
+		require.ErrorIs(t, <-ended, locker.ErrClosed)
+		synctest.Wait()
+		leases, err := server.Etcd().Leases(t.Context())
+		require.NoError(t, err)
+		require.Empty(t, leases.Leases)
+		require.NoError(t, c.Close())
+	})
+}
+
+// Close waits no longer than the callbacks take, and keeps its time limit in an outage.
+func TestShutdown_CloseTime(t *testing.T) {
+	t.Parallel()
+	const stopTime = 3 * time.Second
+	for _, outage := range []bool{false, true} {
+		t.Run(fmt.Sprint("outage ", outage), func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				c := server.NewClient()
+				var running atomic.Bool
+				ended := start(func() error { return workCalls["Lead"](t.Context(), c, untilCanceled(&running, stopTime)) })
+
+				began := time.Now()
+				if outage {
+					server.Freeze()
+					require.ErrorIs(t, c.Close(), locker.ErrNoAnswer)
+					require.LessOrEqual(t, time.Since(began), closeLimit)
+				} else {
+					require.NoError(t, c.Close())
+					require.Equal(t, stopTime, time.Since(began))
+				}
+				require.ErrorIs(t, <-ended, locker.ErrClosed)
+			})
+		})
+	}
+}
+
+// A callback that closes its own client doesn't deadlock.
+func TestShutdown_CloseInACallback(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := server.NewClient()
+		err := c.Do(t.Context(), "name", "v", func(context.Context, int64) error {
+			assert.ErrorContains(t, c.Close(), "a callback is still running")
+			return nil
+		})
+		require.ErrorIs(t, err, locker.ErrClosed)
+		require.Empty(t, leased(t, server))
+	})
+}
+
+// Readers share a key, which stays until the last of their callbacks has returned. The others don't
+// wait for that.
+func TestShutdown_Readers(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		p := newProgram(t, server.Config())
+		var running atomic.Bool
+		read := func(stopTime time.Duration) <-chan error {
+			return start(func() error { return workCalls["reader"](p.ctx, p.Client, untilCanceled(&running, stopTime)) })
+		}
+		fast, slow := read(time.Second), read(time.Minute)
+
+		began := time.Now()
+		p.cancel()
+		<-fast
+		require.Equal(t, time.Second, time.Since(began))
+		time.Sleep(2 * lockertest.TTL)
+		require.Len(t, leased(t, server), 1)
+
+		<-slow
+		require.Empty(t, leased(t, server))
+	})
+}
+
+// Callbacks that start just as the client closes either keep their locks or don't run.
+func TestShutdown_RacesWithCallbacks(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		other := server.NewClient()
+		for range 50 {
+			c := server.NewClient()
+			var calls sync.WaitGroup
+			for i := range 8 {
+				name := fmt.Sprint(i)
+				calls.Go(func() {
+					c.Do(t.Context(), name, "v", func(context.Context, int64) error {
+						go c.Close()
+						time.Sleep(time.Second)
+						assert.Equal(t, locker.Fail, other.Inspect(name).Msg, "the lock is free")
+						return nil
+					})
+				})
+			}
+			calls.Wait()
+			require.NoError(t, c.Close())
+		}
+	})
+}
+
+// A job that returns nil while its client is closing may not have finished, so its tick stays due.
+func TestShutdown_JobReturnsNil(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"Once", "Schedule"} {
+		for how, shutDown := range shutdowns {
+			t.Run(name+", "+how, func(t *testing.T) {
+				simulate(t, func(t *testing.T, server *lockertest.Server) {
+					for range 20 { // the job can notice a canceled context before the client does
+						p := newProgram(t, server.Config())
+						err := workCalls[name](p.ctx, p.Client, func(ctx context.Context) error {
+							shutDown(p)
+							<-ctx.Done()
+							return nil
+						})
+						require.Error(t, err)
+						require.NoError(t, p.Close())
+					}
+					requireKeyCount(t, server, "name/.once/run", 0)
+				})
+			})
+		}
+	}
+}
+
+// The holder of a lock that a closing client keeps has been told to stop, so only the log can
+// report the loss.
+func TestShutdown_LossIsLogged(t *testing.T) {
+	behindProxy(t, func(t *testing.T, p *proxy) {
+		c := p.newClient(t)
+		var running atomic.Bool
+		ended := start(func() error { return workCalls["Do"](t.Context(), c, untilCanceled(&running, time.Minute)) })
+		require.Error(t, c.Close())
+		require.Empty(t, p.logged())
+
+		p.ExpireLeases()
+		<-ended
+		require.Contains(t, p.logged(), `msg="locker: locks lost" locks=1 names=[name]`)
+	})
+}
+
+// A closing client that waits for a callback removes a lock whose release has failed in an outage.
+func TestShutdown_ReleaseFails(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		release := newTxnGate(isDeleteOp)
+		p := newGatedProgram(t, server, release)
+		mustLock(t, p.Client, "plain", "v")
+		var running atomic.Bool
+		ended := start(func() error { return workCalls["Do"](p.ctx, p.Client, untilCanceled(&running, time.Minute)) })
+
+		require.Error(t, p.Close())
+		release.open()
+		time.Sleep(lockertest.TTL)
+		require.Equal(t, []string{"name"}, leased(t, server))
+		<-ended
+	})
+}
+
+// A program that closes its etcd client can't renew its locks, so the client stops waiting for
+// their holders. The bubble would otherwise end with the client's goroutines still running.
+func TestShutdown_EtcdClientIsClosed(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c, err := locker.NewFromClient(t.Context(), server.Etcd(), 15)
+		require.NoError(t, err)
+		mustLock(t, c, "name", "v")
+	})
+}
