@@ -12,6 +12,70 @@ import (
 	"github.com/PumpkinSeed/locker/lockertest"
 )
 
+// BenchmarkPair acquires and releases a free lock. The in-memory server is fast enough to show the
+// cost of the client's own work, such as listening on a quit channel.
+func BenchmarkPair(b *testing.B) {
+	c := lockertest.New(b)
+	lock := func(quit chan bool) locker.Report { return c.Lock("name", "1", quit) }
+	lockWait := func(quit chan bool) locker.Report { return c.LockWait(b.Context(), "name", "1", quit) }
+
+	// Another lock keeps this channel's listener running.
+	shared := make(chan bool)
+	require.NoError(b, c.Lock("other", "1", shared).Err)
+
+	for method, acquire := range map[string]func(chan bool) locker.Report{"Lock": lock, "LockWait": lockWait} {
+		for kind, quit := range map[string]chan bool{"nil": nil, "own": make(chan bool), "shared": shared} {
+			b.Run(method+"/quit="+kind, func(b *testing.B) {
+				b.ReportAllocs()
+				for b.Loop() {
+					require.NoError(b, acquire(quit).Err)
+					require.NoError(b, c.Unlock("name", quit))
+				}
+			})
+		}
+	}
+
+	b.Run("Do", func(b *testing.B) {
+		b.ReportAllocs()
+		for b.Loop() {
+			require.NoError(b, c.Do(b.Context(), "name", "1", func(context.Context, int64) error { return nil }))
+		}
+	})
+}
+
+// BenchmarkDrain lets each holder release its lock on a client whose context is canceled. The cost
+// per name should be about the same at both sizes.
+func BenchmarkDrain(b *testing.B) {
+	for _, n := range []int{1000, 10_000} {
+		b.Run(fmt.Sprint("names=", n), func(b *testing.B) {
+			etcd := lockertest.NewServer(b).Etcd()
+			for b.Loop() {
+				b.StopTimer()
+				ctx, cancel := context.WithCancel(b.Context())
+				c, err := locker.NewFromClient(ctx, etcd, 60)
+				require.NoError(b, err)
+
+				var holders sync.WaitGroup
+				for i := range n {
+					r := c.Lock(fmt.Sprint("orders/", i), "1", nil)
+					require.NoError(b, r.Err)
+					holders.Go(func() {
+						<-r.Done
+						r.Unlock()
+					})
+				}
+				b.StartTimer()
+
+				cancel()
+				holders.Wait()
+				require.NoError(b, c.Close())
+			}
+
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n), "ns/name")
+		})
+	}
+}
+
 // BenchmarkManyNames acquires and releases many locks while a second client follows each of them.
 // The cost per name should be about the same at both sizes. If it grows with the number of names,
 // something scans all keys or all watches.
