@@ -456,6 +456,28 @@ func TestShutdown_ReleaseFails(t *testing.T) {
 	})
 }
 
+// The same goes for the lock of a Detach that closing has interrupted.
+func TestShutdown_DetachIsInterrupted(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		config := server.Config()
+		config.DialOptions = append(config.DialOptions, delayRequests(roundTrip))
+		p := newProgram(t, config)
+		defer time.Sleep(time.Second) // for the requests in flight
+
+		r := mustLock(t, p.Client, "plain", "v")
+		var running atomic.Bool
+		ended := start(func() error { return workCalls["Do"](p.ctx, p.Client, untilCanceled(&running, time.Minute)) })
+		time.Sleep(time.Second)
+
+		detached := start(func() error { return errOf(r.Detach(t.Context(), time.Hour)) })
+		p.cancel()
+		require.ErrorIs(t, <-detached, locker.ErrClosed)
+		time.Sleep(lockertest.TTL)
+		require.Equal(t, []string{"name"}, leased(t, server))
+		<-ended
+	})
+}
+
 // A program that closes its etcd client can't renew its locks, so the client stops waiting for
 // their holders. The bubble would otherwise end with the client's goroutines still running.
 func TestShutdown_EtcdClientIsClosed(t *testing.T) {
