@@ -339,6 +339,26 @@ func TestShutdown_CloseTime(t *testing.T) {
 	}
 }
 
+// A callback that returns just before Close gives up still has its lock released.
+func TestShutdown_CallbackReturnsAtTheLimit(t *testing.T) {
+	t.Parallel()
+	for stopTime := 5 * time.Second; stopTime < closeLimit; stopTime += 5 * roundTrip {
+		t.Run(stopTime.String(), func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				c := newQuietClient(t, server)
+				var running atomic.Bool
+				work := untilCanceled(&running, stopTime-roundTrip/2)
+				ended := start(func() error { return workCalls["Do"](t.Context(), c, work) })
+				time.Sleep(time.Second)
+
+				c.Close()
+				<-ended
+				require.Empty(t, leased(t, server))
+			})
+		})
+	}
+}
+
 // A callback that closes its own client doesn't deadlock.
 func TestShutdown_CloseInACallback(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {

@@ -28,10 +28,15 @@ func (c *Client) Close() error {
 		return c.closeErr
 	}
 
-	c.beginClosing(0 /* grace */)
+	c.closing.Do(func() { c.beginClosing(0 /* grace */) })
 	syncutil.Notify(c.closeCalled)
 
-	// Wait a little longer than c.close takes, so that it times out first if there are no callbacks.
+	if !c.names.AwaitsCallback() {
+		<-c.closeDone // c.close has its own timeout
+		return c.closeErr
+	}
+
+	// Wait a little longer than c.close takes, so that it finishes first after prompt callbacks.
 	patience := max(c.etcd.Timeout+maxWrapUp, c.etcd.Timeout) // the sum can overflow
 	select {
 	case <-c.closeDone:
@@ -42,19 +47,13 @@ func (c *Client) Close() error {
 		return errCallbacks
 	}
 
-	c.cancelLive(etcd.ErrNoAnswer) // the callbacks have used up part of the time
-	<-c.closeDone
-	return c.closeErr
+	// The callbacks have used up part of the time. Don't abort their releases, which may be fresh.
+	return fmt.Errorf("the releases are still in progress: %w", etcd.ErrNoAnswer)
 }
 
-// beginClosing starts to close the client, unless that has already begun. Holders that aren't
-// callbacks get the grace period to release their locks.
+// beginClosing starts to close the client, and doesn't block. Holders that aren't callbacks get the
+// grace period to release their locks. It must be called through c.closing.
 func (c *Client) beginClosing(grace time.Duration) {
-	first := c.closing.CompareAndSwap(false, true)
-	if !first {
-		return
-	}
-
 	c.cancelOpen(holds.ErrClosed)
 	leases := c.etcd.Leases() // revoke these even if they are lost from now on
 	d := c.names.Drain(grace == 0 /* onlyForCallbacks */)
