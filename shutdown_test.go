@@ -395,6 +395,35 @@ func TestShutdown_Readers(t *testing.T) {
 	})
 }
 
+// A slot that is handed to a waiter just as its client closes moves on promptly, although the
+// client is keeping another slot.
+func TestShutdown_SlotForALeavingWaiter(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		other := server.NewClient().Semaphore("name", 2)
+		first, second := must(t, other.Lock(t.Context(), "v")), must(t, other.Lock(t.Context(), "v"))
+
+		var closing atomic.Bool
+		leave := newTxnGate(func(op *pb.RequestOp) bool { return closing.Load() && isDeleteOp(op) })
+		p := newGatedProgram(t, server, leave)
+		var running atomic.Bool
+		var calls sync.WaitGroup
+		defer calls.Wait()
+		for range 2 {
+			calls.Go(func() { p.Semaphore("name", 2).Do(p.ctx, "v", slotWork(untilCanceled(&running, time.Minute))) })
+		}
+		time.Sleep(time.Second)
+		require.NoError(t, first.Unlock()) // one callback starts, and the other call queues
+		time.Sleep(time.Second)
+
+		closing.Store(true)
+		p.cancel()
+		synctest.Wait()
+		require.NoError(t, second.Unlock())
+		leave.open()
+		requireKeyCount(t, server, "name/.slots/#", 1)
+	})
+}
+
 // Callbacks that start just as the client closes either keep their locks or don't run.
 func TestShutdown_RacesWithCallbacks(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
