@@ -359,6 +359,28 @@ func TestShutdown_CallbackReturnsAtTheLimit(t *testing.T) {
 	}
 }
 
+// Close releases locks one by one for only a second, also if it has waited for a callback.
+func TestShutdown_ManyLocks(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		c := newHookedClient(t, server, func(_ context.Context, txn *pb.TxnRequest, send func() error) error {
+			if txnContains(txn, isDeleteOp) && !txnContains(txn, isPutOp) {
+				time.Sleep(700 * time.Millisecond) // a round trip of releases
+			}
+			return send()
+		})
+		for i := range 3000 {
+			mustLock(t, c, fmt.Sprint(i), "v")
+		}
+		var running atomic.Bool
+		start(func() error { return workCalls["Do"](t.Context(), c, untilCanceled(&running, time.Millisecond)) })
+
+		began := time.Now()
+		require.NoError(t, c.Close())
+		require.Less(t, time.Since(began), 3*time.Second)
+		require.Empty(t, leased(t, server))
+	})
+}
+
 // A callback that closes its own client doesn't deadlock.
 func TestShutdown_CloseInACallback(t *testing.T) {
 	simulate(t, func(t *testing.T, server *lockertest.Server) {
