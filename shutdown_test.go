@@ -248,6 +248,23 @@ func TestShutdown_UnlockAwaitsTheRelease(t *testing.T) {
 	}
 }
 
+// The same goes for a release that the quit channel began just before the cancellation.
+func TestShutdown_UnlockAfterQuit(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		release := newTxnGate(isDeleteOp)
+		p := newGatedProgram(t, server, release)
+		quit := make(chan bool)
+		r := must(t, p.Lock("name", "v", quit))
+		close(quit)
+		<-r.Done
+
+		time.AfterFunc(time.Second/10, release.open)
+		p.cancel()
+		p.Unlock("name", quit)
+		require.Empty(t, leased(t, server))
+	})
+}
+
 // After the constructor's context is canceled, a holder that isn't a callback is told immediately,
 // but keeps its lock until it releases it, for at most one TTL.
 func TestShutdown_Grace(t *testing.T) {
