@@ -31,11 +31,34 @@ func (t *Table) Find(name string, quit chan<- bool) *Hold {
 
 	// Once its name has been reacquired, a lost Hold is known only to its listener.
 	if l := t.listeners[idOf(quit)]; l != nil {
-		for h := range l.holds {
+		for h := range l.superseded {
 			if h.Name == name {
 				return h
 			}
 		}
 	}
 	return nil
+}
+
+// supersedeLocked forgets the name's lost [Hold], if any, because the name is being reacquired. The
+// Hold keeps its listener, even on the same channel, because its holder may still send, and a value
+// that nothing takes would end the next Hold.
+func (t *Table) supersedeLocked(name string) {
+	lost := t.lost[name]
+	if lost == nil {
+		return
+	}
+	delete(t.lost, name)
+
+	l := t.listeners[idOf(lost.quit)]
+	if l == nil {
+		return
+	}
+	if _, ok := l.holds[lost]; !ok {
+		return // it has just taken a value
+	}
+	if l.superseded == nil { // most listeners never need the map
+		l.superseded = map[*Hold]struct{}{}
+	}
+	l.superseded[lost] = struct{}{}
 }
