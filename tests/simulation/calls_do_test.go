@@ -27,6 +27,8 @@ func (u *user) newCallback(name, value string, done func()) *callback {
 
 // run holds the lock for a while, and then starts timing its release.
 func (f *callback) run(ctx context.Context, token int64) error {
+	f.client.callbacks.Add(1)
+	defer f.client.callbacks.Done()
 	f.done()
 	f.ran = true
 
@@ -128,6 +130,8 @@ func (u *user) doAll() {
 	began := time.Now()
 	done := u.within("DoAll", u.client, time.Until(u.deadline)+u.timeout)
 	err := u.client.DoAll(ctx, names, value, func(ctx context.Context, tokens []int64) error {
+		u.client.callbacks.Add(1)
+		defer u.client.callbacks.Done()
 		done()
 		ran = true
 
