@@ -36,6 +36,7 @@ func (f *callback) run(ctx context.Context, token int64) error {
 	h := f.beginHold(f.name, f.value, token, ctx.Done(), cause)
 	r := locker.ReportFromContext(ctx, publicName(f.name))
 	f.keepOrYield(h, r, ctx.Done())
+	f.finishCallback(ctx, h)
 
 	if f.detachable && f.detaches && oneIn(f.rand, 4) {
 		f.calledDetach = true
@@ -56,10 +57,17 @@ func (u *user) releaseOnReturn(limit time.Duration, holds ...*hold) (done func()
 	}
 	u.mu.Unlock()
 
+	began := time.Now()
 	released := u.within("the release", u.client, limit)
 	return func() {
 		released()
 		u.endRelease(holds...)
+
+		u.mu.Lock()
+		defer u.mu.Unlock()
+		for _, h := range holds {
+			u.checkReleaseAwaited(h, began)
+		}
 	}
 }
 
@@ -142,6 +150,7 @@ func (u *user) doAll() {
 			holds = append(holds, h)
 		}
 		u.keep(ctx.Done())
+		u.finishCallback(ctx, holds...)
 
 		done = u.releaseOnReturn(u.timeout, holds...)
 		return nil

@@ -85,8 +85,11 @@ func (u *user) tryLock(name, value string) locker.Report {
 	return r
 }
 
-// release releases a lock through its quit channel, by name, or through its [locker.Report].
+// release finishes the work under a lock, and releases the lock through its quit channel, by name,
+// or through its [locker.Report].
 func (u *user) release(h *hold, r locker.Report, quit chan bool) {
+	u.finishWork(h, r)
+
 	u.mu.Lock()
 	held := r.Held()
 	if held {
@@ -123,6 +126,7 @@ func (u *user) unlock(h *hold, wasHeld bool, unlock func() error) {
 	u.checkUnlockConfirmed(h, c)
 	u.checkUnlockReportsLoss(h, c)
 	u.checkUnlockInventsNoLoss(h, c)
+	u.checkReleaseAwaited(h, c.began)
 }
 
 // quit releases a lock by closing its quit channel or by sending on it.

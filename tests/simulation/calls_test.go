@@ -211,12 +211,15 @@ func (u *user) keepOrYield(h *hold, r locker.Report, done <-chan struct{}) {
 	u.client.link.AwaitThaw()
 }
 
-// keepToDeadline holds a lock for up to two TTLs. It wakes up exactly at each lease deadline, for
-// [user.checkHeldExpires].
+// keepToDeadline holds a lock for up to two TTLs, or until it is no longer held. It wakes up
+// exactly at each lease deadline, for [user.checkHeldExpires].
 func (u *user) keepToDeadline(h *hold, r locker.Report) {
 	end := time.Now().Add(upTo(u.rand, 2*u.ttl))
 	for r.Held() && time.Now().Before(end) {
-		time.Sleep(min(r.Remaining(), time.Until(end)))
+		select {
+		case <-time.After(min(r.Remaining(), time.Until(end))):
+		case <-r.Done:
+		}
 		ok := u.checkHeldExpires(h, r)
 		if !ok {
 			return

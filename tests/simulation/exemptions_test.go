@@ -92,6 +92,8 @@ var (
 		"a call can time out before the client can know of a bad member: a request is overdue after four round trips or 25 ms, and the probe takes another")
 	deadlineInElection = newExemption("deadline in an election", documentedIn("ErrNoAnswer"),
 		"a wait in a quiet seed reaches its own deadline while an election holds up its request")
+	lateCallback = newExemption("late callback", documentedIn("Client.Close"),
+		"a callback that returns just within the time limit of Close leaves too little time for the release")
 	delayedResponse = newExemption("delayed response", modelFact,
 		"a delayed goroutine may not have seen etcd's response when its context is done")
 	delayedNotice = newExemption("delayed notice", modelFact,

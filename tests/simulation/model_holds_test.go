@@ -21,6 +21,7 @@ type hold struct {
 
 	releasing bool      // a user is about to release the lock, and the client may still hold it
 	released  time.Time // when the call that released the lock returned
+	keptUntil time.Time // how long a closing client had to keep the key; see [user.relyUntil]
 }
 
 // active reports whether the client still believes that it holds the lock.

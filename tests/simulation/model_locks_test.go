@@ -27,6 +27,8 @@ type lockState struct {
 	idleSince  time.Time            // when a holder last stopped holding the lock
 	lostAt     map[string]time.Time // when each client last learned that it had lost the lock
 	returning  int                  // callbacks that are still running after their context is done
+	stopping   int                  // holders that still use the lock while their client is closing
+	stoppedAt  time.Time            // when one of them last stopped
 
 	// The calls that wait.
 	waiting   map[*user]time.Time // when each waiting user began to wait

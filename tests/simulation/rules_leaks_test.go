@@ -15,14 +15,14 @@ const maxRelease = time.Second
 // settled.
 func (s *simulation) checkLeftover(l *lockState) {
 	v := l.current
-	if v == nil || len(l.holds) > 0 {
+	if v == nil || len(l.holds) > 0 || l.stopping > 0 {
 		return
 	}
 	if v.byOperator() || v.isDetached() {
 		return // no client is responsible for the key
 	}
 
-	unused := s.unusedFor(l)
+	unused := min(s.unusedFor(l), time.Since(l.stoppedAt))
 	limit := s.leftoverLimit(v) + s.slack()
 	if unused <= limit {
 		return

@@ -51,8 +51,8 @@ func (s *simulation) checkFree(l *lockState, limit time.Duration) {
 // checkIdle checks that clients that keep giving up don't starve the others: a lock must not go
 // without a holder for longer than [maxIdle] while a steady client is waiting.
 func (s *simulation) checkIdle(l *lockState) {
-	idle := time.Since(l.idleSince)
-	if len(l.holds) > 0 || idle <= maxIdle {
+	idle := min(time.Since(l.idleSince), time.Since(l.stoppedAt))
+	if len(l.holds) > 0 || l.stopping > 0 || idle <= maxIdle {
 		return
 	}
 	if l.name == slotQueue || l.current.isDetached() {
