@@ -25,6 +25,7 @@ func (u *user) hold() {
 		r = u.lockWait(ctx, name, value, quit)
 	}
 	if r.Msg != locker.Success {
+		u.checkUnlockNeedsLock(name, quit)
 		return
 	}
 
@@ -46,10 +47,29 @@ func (u *user) hold() {
 func (u *user) lockWait(ctx context.Context, name, value string, quit chan bool) locker.Report {
 	began := time.Now()
 	done := u.wait(ctx, "LockWait", name)
-	r := u.client.LockWait(ctx, name, value, quit)
+	var r locker.Report
+	if quit != nil && oneIn(u.rand, 2) {
+		r = u.waitUntilQuit(ctx, name, value, quit)
+	} else {
+		r = u.client.LockWait(ctx, name, value, quit)
+	}
 	done()
 
 	u.checkFailure(began, r.Err, name)
+	return r
+}
+
+// waitUntilQuit calls LockWait without ctx, and closes the quit channel when ctx is done, which
+// must end the wait too.
+func (u *user) waitUntilQuit(ctx context.Context, name, value string, quit chan bool) locker.Report {
+	stop := context.AfterFunc(ctx, func() { close(quit) })
+	r := u.client.LockWait(context.Background(), name, value, quit)
+
+	fired := !stop()
+	if fired && r.Msg == locker.Success { // the lock arrived first, and the channel releases it
+		u.awaitQuit(r)
+		return locker.Report{Msg: locker.Fail}
+	}
 	return r
 }
 
@@ -104,8 +124,11 @@ func (u *user) release(h *hold, r locker.Report, quit chan bool) {
 	switch {
 	case quit != nil && oneIn(u.rand, 2):
 		u.quit(h, r, quit)
+	case quit != nil && oneIn(u.rand, 2):
+		u.unlock(h, held, func() error { return u.client.Unlock(h.lock.name, quit) })
 	case held && mayUseName && oneIn(u.rand, 2):
-		// The name of a lost lock could refer to another goroutine's later acquisition.
+		// Without a channel, the name of a lost lock could refer to another goroutine's later
+		// acquisition.
 		u.unlock(h, held, func() error { return u.client.Unlock(h.lock.name, nil) })
 	default:
 		u.unlock(h, held, r.Unlock)

@@ -74,6 +74,18 @@ func (u *user) checkUnlockInventsNoLoss(h *hold, c unlockCall) {
 	}
 }
 
+// checkUnlockNeedsLock calls Unlock with the quit channel of a failed acquisition, as a defer
+// statement would, and checks that it leaves the lock's holder alone. It locks u.mu.
+func (u *user) checkUnlockNeedsLock(name string, quit chan bool) {
+	if quit == nil {
+		return // that would mean any holder in the client
+	}
+
+	if err := u.client.Unlock(name, quit); err == nil {
+		u.fail("client %s released %s with the quit channel of a failed call", u.client.name, name)
+	}
+}
+
 // sharesReaderKey reports whether h is a reader whose key may outlast its release, because other
 // readers in u's client hold the key, are releasing it, or are about to join it. began is when the
 // release was called. It counts an exemption.
