@@ -76,6 +76,10 @@ func (s *jobs) committed(events []*mvccpb.Event, _ bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
+	for _, e := range events {
+		s.revisions[string(e.Kv.Key)] = e.Kv.ModRevision
+	}
+
 	for _, j := range s.both() {
 		for _, e := range events {
 			switch key := string(e.Kv.Key); {

@@ -3,11 +3,13 @@ package simulation
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"slices"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
@@ -29,6 +31,19 @@ func (s *jobs) checkRunsAlone(j *job, run *jobRun) {
 		if bothLive && !s.deletionMayBeUnnoticed() {
 			s.broken("replicas %s and %s ran %s at the same time", other.by, run.by, j.name)
 		}
+	}
+}
+
+// checkKept checks that a closing client has kept the lock of a callback that has been stopping
+// since then, so that no other replica could start, unless it has logged a loss. It locks s.mu.
+func (s *jobs) checkKept(replica, key string, token int64, then time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	loggedLoss := !s.lostAt[replica].Before(then)
+	mayBeDeleted := then.Sub(s.deletedAt) <= s.ttl
+	if s.revisions[key] != token && !loggedLoss && !mayBeDeleted {
+		s.broken("replica %s is closing, and let go of %s before its callback had returned", replica, key)
 	}
 }
 
@@ -103,10 +118,14 @@ func (s *jobs) checkOnceResult(run *jobRun, ran bool, err error) {
 }
 
 // checkRanUntilCanceled checks that Schedule and Share survive outages and lost locks: they return
-// only when their context is done. It locks s.mu.
+// only when their context is done or their client is closing. It locks s.mu.
 func (s *jobs) checkRanUntilCanceled(ctx context.Context, method, replica string, err error) {
-	if ctx.Err() == nil {
-		s.fail("%s on replica %s returned: %v", method, replica, err)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	closed := s.closing[replica] && errors.Is(err, locker.ErrClosed)
+	if ctx.Err() == nil && !closed {
+		s.broken("%s on replica %s returned: %v", method, replica, err)
 	}
 }
 
