@@ -145,7 +145,7 @@ func reported(acquire func(u *user) locker.Report) func(*user) {
 
 		h := u.begin(r, lock)
 		u.keep(r.Done)
-		u.end(h)
+		u.finish(h)
 
 		err := r.Unlock()
 		u.returned(true /* ran */, err)
@@ -156,13 +156,24 @@ func reported(acquire func(u *user) locker.Report) func(*user) {
 func (u *user) work(ctx context.Context, names ...string) error {
 	var holds []*hold
 	for _, name := range names {
-		h := u.begin(locker.ReportFromContext(ctx, name), name)
+		h := u.beginCallback(ctx, name)
 		holds = append(holds, h)
 	}
 
 	u.keep(ctx.Done())
-	u.end(holds...)
+	u.finish(holds...)
 	return nil
+}
+
+// finish is like [user.end], but if the client is closing, the user first waits for its turn to
+// stop. A choice can postpone that by a TTL, which is beyond the time limit of Close.
+func (u *user) finish(holds ...*hold) {
+	if errors.Is(holds[0].Cause(), locker.ErrClosed) {
+		u.client.stopping.Add(1)
+		defer u.client.stopping.Done()
+		u.await(&event{text: u.name + " stops using the lock", turn: ends}, nil /* never canceled */)
+	}
+	u.end(holds...)
 }
 
 // keep blocks until it is the user's turn to release the lock, or until done is closed.
@@ -193,7 +204,7 @@ func quit(u *user) {
 	otherHold := u.begin(other, second)
 
 	u.keep(first.Done)
-	u.end(firstHold, otherHold)
+	u.finish(firstHold, otherHold)
 	u.checkQuit(quit, first, other)
 
 	close(quit)
@@ -236,9 +247,9 @@ func share(u *user) {
 	go u.giveUpLater(nil /* no job to finish */)
 
 	err := u.client.Share(u.ctx, lock, u.name, u.slots(), func(ctx context.Context, _ int, _ int64) error {
-		h := u.begin(locker.ReportFromContext(ctx, lock), lock)
+		h := u.beginCallback(ctx, lock)
 		<-ctx.Done()
-		u.end(h)
+		u.finish(h)
 		return nil
 	})
 	u.returned(true /* ran */, u.ignoreCanceled(err))

@@ -2,6 +2,7 @@ package explore
 
 import (
 	"context"
+	"errors"
 	"regexp"
 	"runtime"
 	"slices"
@@ -9,17 +10,63 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/PumpkinSeed/locker"
 )
 
-// checkClosed is called when Close returns.
+// callClose calls Close.
 //
-// Guarantee: Close returns within the client's timeout plus [grace], and the client leaks no locks
-// or queue entries.
-func (c *client) checkClosed(err error, took time.Duration) {
-	if took > timeout+grace {
+// Guarantee: Close returns within the client's timeout plus [grace], even if a callback doesn't.
+func (c *client) callClose() error {
+	began := time.Now()
+	err := c.Client.Close()
+	if took := time.Since(began); took > timeout+grace {
 		c.broken("Close of client %s took %v", c.name, took)
 	}
+	return err
+}
 
+// isKeptLocked reports whether h's client is closing, and must keep the lock for its holder. A
+// closing client can't tell a holder of a loss, so any fault that could cause one excuses it.
+//
+// Guarantee: a closing client keeps a callback's lock until the callback returns. It keeps any
+// other lock for up to a TTL, or until Close is called.
+func (h *hold) isKeptLocked() bool {
+	c := h.client
+	mayBeLost := c.isUnreachableLocked() || c.robbed
+	if !errors.Is(h.Cause(), locker.ErrClosed) || mayBeLost {
+		return false
+	}
+	return h.inCallback || time.Now().Before(c.graceEnd)
+}
+
+// checkReleaseAwaitedLocked is called when the user's call has released its locks.
+//
+// Guarantee: if a closing client has kept a lock, Do and Unlock wait for its release, because the
+// program may exit next.
+func (u *user) checkReleaseAwaitedLocked() {
+	if u.leaves || u.client.isDelayedLocked() {
+		return
+	}
+
+	for _, h := range u.holds {
+		if h.user != u || !h.keptToEnd || !h.hasKeyLocked() {
+			continue
+		}
+
+		stillReading := func(other *hold) bool {
+			return other.user != u && other.version == h.version && other.user.ended == 0
+		}
+		if !slices.ContainsFunc(u.holds, stillReading) {
+			u.broken("%s: %s returned before its closing client had released the lock", u.name, u.call.name)
+		}
+	}
+}
+
+// checkClosed is called when the client has finished closing.
+//
+// Guarantee: the client leaks no locks or queue entries.
+func (c *client) checkClosed(err error) {
 	st := c.Stats()
 	hasWaiters := st.Waiting > 0 && !delayed // with injected delays, they may not have returned yet
 	inUse := st.Held+st.Queued+st.Sessions+st.Watches > 0

@@ -189,7 +189,7 @@ func (h *hold) mayFailByTokenLocked(c *client, err error) bool {
 
 	lockLost := errors.Is(err, locker.ErrLost) && mayBeGone
 	timedOut := errors.Is(err, locker.ErrNoAnswer) && c.isDelayedLocked()
-	clientClosed := errors.Is(err, locker.ErrClosed) && c.closes
+	clientClosed := errors.Is(err, locker.ErrClosed) && c.closing
 	clusterReplaced := errors.Is(err, failure.ErrTwoClusters) && h.newCluster
 	return lockLost || timedOut || clientClosed || clusterReplaced
 }
@@ -234,7 +234,7 @@ func (h *history) checkUndoneLocked() {
 
 	for _, u := range h.users {
 		needsUndo := !u.detachFailed.IsZero() && u.hasValueIn(kv)
-		if !needsUndo || u.client.closes {
+		if !needsUndo || u.client.closing {
 			continue
 		}
 

@@ -87,7 +87,7 @@ func (h *history) waitsAtLocked(client string) bool {
 // given up, or had its client closed.
 func (u *user) isWaitingLocked() bool {
 	inCall := u.called > 0 && u.ended == 0
-	interrupted := u.isCanceledLocked() || u.client.closes
+	interrupted := u.isCanceledLocked() || u.client.closing
 	return u.queues() && inCall && !u.succeeded && !interrupted
 }
 

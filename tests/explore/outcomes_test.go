@@ -18,7 +18,7 @@ func (u *user) mayReturnLocked(ran bool, err error) bool {
 	failedTry := !ran && !u.waits
 
 	switch {
-	case errors.Is(err, locker.ErrClosed) && c.closes:
+	case errors.Is(err, locker.ErrClosed) && c.closing:
 		return true
 	case errors.Is(err, context.Canceled) && u.isCanceledLocked():
 		return true
@@ -58,7 +58,7 @@ func (c *client) isDelayedLocked() bool { return c.impaired || c.delay >= late |
 // mayFailLocked reports whether the call was canceled or its client was closed or unreachable.
 // Unlike a brief delay, these faults excuse even a waiting call.
 func (u *user) mayFailLocked() bool {
-	return u.client.isUnreachableLocked() || u.client.closes || u.isCanceledLocked()
+	return u.client.isUnreachableLocked() || u.client.closing || u.isCanceledLocked()
 }
 
 // isAffectedLocked reports whether any fault, however small, has hit this call or its client.
@@ -152,7 +152,9 @@ func (u *user) returned(ran bool, err error) {
 	u.note("%s: %s returned %t, %v", u.name, u.call.name, ran, err)
 	u.checkPromptLocked()
 
-	if !ran {
+	if ran {
+		u.checkReleaseAwaitedLocked()
+	} else {
 		u.err = err
 	}
 	if err != nil && !u.mayReturnLocked(ran, err) {
