@@ -158,10 +158,14 @@ func (m *virtualMember) serve() {
 	}
 }
 
+// shutDown stops the member's gRPC servers. It stops them together, because each waits for the
+// watches of all of them.
 func (m *virtualMember) shutDown() {
+	var stopping sync.WaitGroup
 	for _, stop := range m.stops {
-		stop()
+		stopping.Go(stop)
 	}
+	stopping.Wait()
 	m.stops = nil
 }
 
