@@ -14,6 +14,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 
@@ -140,6 +141,11 @@ func waitForLocks(t *testing.T) {
 
 // newDistantClient returns a client whose requests are delayed by the given latency.
 func newDistantClient(t *testing.T, latency time.Duration) locker.Client {
+	return newClientFrom(t, distantConfig(latency), 60)
+}
+
+// distantConfig returns a configuration that delays requests by the given latency.
+func distantConfig(latency time.Duration) clientv3.Config {
 	delay := func(ctx context.Context, method string, req, reply any,
 		cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 	) error {
@@ -149,5 +155,5 @@ func newDistantClient(t *testing.T, latency time.Duration) locker.Client {
 
 	config := locker.Config(machines, 5*time.Second)
 	config.DialOptions = append(config.DialOptions, grpc.WithChainUnaryInterceptor(delay))
-	return newClientFrom(t, config, 60)
+	return config
 }
