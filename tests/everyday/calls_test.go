@@ -108,6 +108,9 @@ var calls = []call{
 	{name: "Client.Close after Detach", noContext: true, use: closeAfterDetach},
 	{name: "Client.Extend", rival: detached, use: extend},
 	{name: "Client.Release", rival: detached, use: release},
+
+	{name: "Client.Close during Do", noContext: true, use: closeDuringDo},
+	{name: "Client.Do during a shutdown", noContext: true, use: cancelDuringDo},
 }
 
 // localMethods never talk to etcd, so they need no row in calls.
@@ -281,7 +284,7 @@ func unlockByName(u *use) error {
 }
 
 func closeWhileHolding(u *use) error {
-	c, err := u.newClient()
+	c, err := u.newClient(context.Background())
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,7 @@
 package everyday
 
 import (
+	"context"
 	"sync"
 	"testing"
 	"time"
@@ -61,7 +62,7 @@ func (c *crowd) connect(ttl time.Duration) (locker.Client, error) {
 	if err != nil {
 		return locker.Client{}, err
 	}
-	return newClient()
+	return newClient(context.Background())
 }
 
 func (c *crowd) lost() (n int) {

@@ -70,7 +70,7 @@ func detachInOutage(u *use, r locker.Report) {
 
 // closeAfterDetach expects a detached lock to survive both its client and the situation.
 func closeAfterDetach(u *use) error {
-	c, err := u.newClient()
+	c, err := u.newClient(context.Background())
 	if err != nil {
 		return err
 	}

@@ -70,10 +70,12 @@ func virtualSetups(s situation) (fitting []setup) {
 	return fitting
 }
 
+// A constructor creates a client, which closes when ctx is canceled.
+type constructor func(ctx context.Context) (locker.Client, error)
+
 // constructor returns a function that creates clients with this setup. A plain setup's clients
 // share one etcd client, which is created right away: clientv3.New is not under test.
-func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker.Client, error), error) {
-	ctx := context.Background()
+func (s setup) constructor(w *world, g group, ttl time.Duration) (constructor, error) {
 	seconds := int64(ttl.Seconds())
 	config := clientv3.Config{Endpoints: w.endpoints(g)}
 	if s.auth == password {
@@ -87,10 +89,12 @@ func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker
 		if err != nil {
 			return nil, err
 		}
-		return func() (locker.Client, error) { return locker.NewFromClient(ctx, cli, seconds) }, nil
+		return func(ctx context.Context) (locker.Client, error) {
+			return locker.NewFromClient(ctx, cli, seconds)
+		}, nil
 
 	case s.auth == anonymous:
-		return func() (locker.Client, error) {
+		return func(ctx context.Context) (locker.Client, error) {
 			return locker.New(config.Endpoints, int64(timeout.Seconds()), seconds, ctx)
 		}, nil
 
@@ -99,7 +103,9 @@ func (s setup) constructor(w *world, g group, ttl time.Duration) (func() (locker
 		if err := locker.UseCertificates(&config, files.CA, files.Cert, files.Key); err != nil {
 			return nil, err
 		}
-		return func() (locker.Client, error) { return locker.NewFromConfig(ctx, config, seconds) }, nil
+		return func(ctx context.Context) (locker.Client, error) {
+			return locker.NewFromConfig(ctx, config, seconds)
+		}, nil
 	}
 }
 

@@ -1,6 +1,7 @@
 package everyday
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -128,7 +129,7 @@ func TestNewFromClient_StartsWithItsAuthToken(t *testing.T) {
 		require.NoError(t, err)
 
 		c.resetCounts()
-		client, err := newClient()
+		client, err := newClient(context.Background())
 		require.NoError(t, err)
 		require.NoError(t, client.Close())
 

@@ -51,7 +51,7 @@ type trial struct {
 	// all of them.
 	restarts bool
 
-	newClient func() (locker.Client, error)
+	newClient constructor
 	client    locker.Client
 	paused    *use          // at its midpoint when the situation begins
 	held      locker.Report // a lock that the client holds when an outage begins
@@ -69,7 +69,7 @@ func (t *trial) connect() (err error) {
 		return err
 	}
 
-	t.client, err = t.newClient()
+	t.client, err = t.newClient(context.Background())
 	t.t.Cleanup(func() { t.client.Close() })
 	return err
 }
@@ -107,7 +107,7 @@ func (t *trial) succeed() error {
 }
 
 func (t *trial) completeOnNewClient() error {
-	c, err := t.newClient()
+	c, err := t.newClient(context.Background())
 	if err != nil {
 		return err
 	}

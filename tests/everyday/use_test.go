@@ -25,7 +25,7 @@ type use struct {
 	name      string // the lock's name
 	ctx       context.Context
 	cancel    context.CancelFunc
-	newClient func() (locker.Client, error)
+	newClient constructor
 	rival     locker.Report   // zero if the call has no rival
 	other     locker.Client   // a client that is not under test, and whose network never fails
 	settled   <-chan struct{} // the time limit of Contended doesn't start before this is closed

@@ -118,7 +118,7 @@ func (w *world) connectRival(g group, ttl time.Duration) locker.Client {
 	newClient, err := setup{auth: w.auth}.constructor(w, g, ttl)
 	require.NoError(w.t, err)
 
-	c, err := newClient()
+	c, err := newClient(context.Background())
 	require.NoError(w.t, err)
 	w.t.Cleanup(func() { c.Close() })
 	return c
