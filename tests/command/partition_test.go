@@ -109,7 +109,8 @@ func TestPartition_Short(t *testing.T) {
 }
 
 // If etcd is unreachable when the command exits, `locker run` warns that the lock is still held,
-// even if the lease expires before it gives up on the release.
+// even if the lease expires before it gives up on the release. It prints none of the library's own
+// warnings about the lease.
 func TestPartition_AtTheEnd(t *testing.T) {
 	t.Parallel()
 	for _, ttl := range []string{"3s", "60s"} {
@@ -126,6 +127,7 @@ func TestPartition_AtTheEnd(t *testing.T) {
 
 			require.Equal(t, 3, p.status(t))
 			require.Contains(t, p.all(t), "the locks stay held until their lease expires")
+			require.Equal(t, 1, strings.Count(p.all(t), "locker: "))
 		})
 	}
 }
