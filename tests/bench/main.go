@@ -13,6 +13,7 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"log/slog"
 	"os"
 	"regexp"
 	"runtime/pprof"
@@ -59,6 +60,8 @@ var tables = []struct {
 }
 
 func main() {
+	slog.SetLogLoggerLevel(slog.LevelError) // warnings about injected failures would break up a table
+
 	flag.Parse()
 	if *profile != "" {
 		f, err := os.Create(*profile)

@@ -21,6 +21,7 @@ package everyday
 import (
 	"flag"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"regexp"
 	"runtime/debug"
@@ -52,6 +53,8 @@ var ttls = []time.Duration{defaultTTL, recommendedTTL}
 func TestMain(m *testing.M) {
 	etcd.IgnoreSuspension()
 	debug.SetGCPercent(400) // the matrix creates thousands of short-lived clients
+
+	slog.SetLogLoggerLevel(slog.LevelError) // the clients warn about every injected failure
 	etcdtest.Main(m)
 }
 

@@ -9,6 +9,7 @@ package faults
 import (
 	"flag"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"os"
 	"sync"
@@ -36,6 +37,8 @@ const (
 )
 
 func TestMain(m *testing.M) {
+	slog.SetLogLoggerLevel(slog.LevelError) // the clients warn about every injected failure
+
 	if config := os.Getenv(clientEnv); config != "" {
 		runClient(config)
 		return
