@@ -3,8 +3,10 @@ package locker_test
 import (
 	"bytes"
 	"context"
+	"log"
 	"log/slog"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -347,5 +349,73 @@ func TestWithLogger_ABlockingHandlerDelaysNothing(t *testing.T) {
 		<-lost.Done
 		require.True(t, held.Held(), "the lease was renewed")
 		require.NoError(t, c.Close())
+	})
+}
+
+// captureDefaultLog replaces [slog.Default] until the test ends, and returns a function that reads
+// what was logged. The test must not be parallel.
+func captureDefaultLog(t *testing.T) (logged func() string) {
+	logger, output, flags := slog.Default(), log.Writer(), log.Flags()
+	t.Cleanup(func() {
+		slog.SetDefault(logger)
+		log.SetOutput(output) // SetDefault has redirected package log too
+		log.SetFlags(flags)
+	})
+
+	var text bytes.Buffer
+	slog.SetDefault(slog.New(slog.NewTextHandler(&text, &slog.HandlerOptions{Level: slog.LevelDebug})))
+	return func() string {
+		synctest.Wait()
+		return text.String()
+	}
+}
+
+// Without WithLogger, only warnings are logged, to whichever logger is the default by then.
+func TestDefaultLogger(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := lockertest.New(t)
+		logged := captureDefaultLog(t)
+		require.NoError(t, c.Do(t.Context(), "name", "v", noWork))
+		require.Empty(t, logged())
+
+		go c.Schedule(t.Context(), "job", "v", hourly, func(context.Context, time.Time, int64) error { return errOwn })
+		time.Sleep(time.Hour + time.Minute)
+		require.Contains(t, logged(), `level=WARN msg="locker: scheduled run failed" name=job`)
+	})
+}
+
+// Replicas of a healthy Share log nothing when they join or leave, even in the middle of a request.
+func TestDefaultLogger_HealthyShare(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		logged := captureDefaultLog(t)
+		server := lockertest.NewServer(t)
+		var partitions atomic.Int64 // calls of fn since the latest replica joined
+		join := func(c locker.Client) {
+			partitions.Store(0)
+			go c.Share(t.Context(), "name", "v", 12, func(ctx context.Context, _ int, _ int64) error {
+				partitions.Add(1)
+				<-ctx.Done()
+				return ctx.Err()
+			})
+			time.Sleep(time.Minute)
+		}
+
+		join(server.NewClient())
+		join(server.NewClient())
+		require.EqualValues(t, 6, partitions.Load())
+
+		acquisitions := newTxnGate(func(op *pb.RequestOp) bool {
+			return isPutOp(op) && !bytes.Contains(op.GetRequestPut().Key, []byte("replicas"))
+		})
+		var leaving locker.Client
+		leaving = newHookedClient(t, server, func(ctx context.Context, txn *pb.TxnRequest, send func() error) error {
+			if txnContains(txn, acquisitions.match) {
+				go leaving.Close()
+			}
+			return acquisitions.hook(ctx, txn, send)
+		})
+		join(leaving)
+		require.ErrorIs(t, leaving.Stats().Err, locker.ErrClosed)
+		require.Empty(t, logged())
 	})
 }
