@@ -164,7 +164,6 @@ func TestUseCertificates_Hosts(t *testing.T) {
 		{[]string{"https://" + strings.Replace(etcdtest.Refused(t), "127.0.0.1", "localhost", 1), "https://127.0.0.1:" + port(member("127.0.0.1"))}, nil, ""},
 		{[]string{"127.0.0.1:" + port(member("127.0.0.1"))}, nil, ""},
 		{[]string{"127.0.0.1:" + port(nil)}, nil, "does not look like a TLS handshake"},
-		{[]string{"http://127.0.0.1:" + port(nil)}, nil, ""},
 	} {
 		check(t, c.endpoints, c.settings, c.reason)
 	}
@@ -175,6 +174,39 @@ func TestUseCertificates_Hosts(t *testing.T) {
 			check(t, []string{scheme + socket}, nil /* settings */, "" /* reason */)
 		}
 	})
+}
+
+// A first endpoint with http:// turns off TLS for all of them, which must not happen silently.
+func TestTLS_TurnedOff(t *testing.T) {
+	t.Parallel()
+	ca := certs.NewAuthority(t)
+	files := ca.IssueFiles(t, t.TempDir(), "client")
+	own := ca.Issue(t, "client")
+	address := serve(t, nil /* security */)
+	plain := []string{"http://" + address}
+
+	connect := func(config clientv3.Config) error {
+		c, err := locker.NewFromConfig(t.Context(), config, 5, locker.WithTimeout(time.Minute))
+		if err != nil {
+			return err
+		}
+		return c.Close()
+	}
+
+	const reason = "the first endpoint starts with http://, which turns off TLS"
+	require.ErrorContains(t, locker.UseCertificates(&clientv3.Config{Endpoints: plain}, files.CA, "", ""), reason)
+	for what, config := range map[string]clientv3.Config{
+		"a CA":                 {Endpoints: plain, TLS: &tls.Config{RootCAs: ca.Pool()}},
+		"a client certificate": {Endpoints: plain, TLS: &tls.Config{Certificates: []tls.Certificate{own}}},
+		"a callback": {Endpoints: plain, TLS: &tls.Config{
+			GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &own, nil },
+		}},
+		"a later endpoint": {Endpoints: []string{" HTTP://" + address, "HTTPS://" + address}},
+	} {
+		require.ErrorContains(t, connect(config), reason, what)
+	}
+
+	require.NoError(t, connect(clientv3.Config{Endpoints: plain, TLS: &tls.Config{}}), "an empty tls.Config")
 }
 
 func TestUseCertificates_Files(t *testing.T) {

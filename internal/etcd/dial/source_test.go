@@ -24,6 +24,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	"github.com/PumpkinSeed/locker/internal/etcd/creds"
 	"github.com/PumpkinSeed/locker/internal/etcd/dial"
 	"github.com/PumpkinSeed/locker/internal/etcd/request"
 	"github.com/PumpkinSeed/locker/internal/etcd/retry"
@@ -284,7 +285,7 @@ func TestWithoutBlock_EveryCanceledDialFails(t *testing.T) {
 
 // clientv3 decides by the first endpoint whether all of its connections use TLS. A connection to a
 // single endpoint must do the same, even after that endpoint has replaced the first, or a password
-// could be sent in plain text.
+// could be sent in plain text. FromConfig also uses TLS if only a later endpoint asks for it.
 func TestDial_MixedSchemes(t *testing.T) {
 	forms := []string{
 		"host:2379",
@@ -299,10 +300,16 @@ func TestDial_MixedSchemes(t *testing.T) {
 
 	for _, secure := range []*tls.Config{nil, {}} {
 		for _, first := range forms {
-			want, _ := usesTLS(t, []string{first}, secure, plain)
+			firstUsesTLS, _ := usesTLS(t, []string{first}, secure, plain)
 			for _, second := range forms {
 				_, wantAddress := usesTLS(t, []string{second}, secure, plain)
 				for name, newSource := range sources {
+					asksForTLS := name == "FromConfig" && strings.HasPrefix(strings.ToLower(second), "https://")
+					if asksForTLS && first == "http://host:2379" {
+						continue // FromConfig rejects that
+					}
+					want := firstUsesTLS || asksForTLS
+
 					dialSecond := func(t *testing.T, config clientv3.Config) {
 						connection, err := newSource(t, config).Dial(second, true /* spare */)
 						require.NoError(t, err)
@@ -339,8 +346,9 @@ func TestDial_MalformedFirstEndpoint(t *testing.T) {
 		assert.True(t, uses, "%q", first)
 	}
 
-	uses, _ := usesTLS(t, []string{"http://host:2379\n", second}, &tls.Config{}, dialSecond)
-	assert.False(t, uses, "a line break at the end of a file isn't part of the endpoint")
+	config := clientv3.Config{Endpoints: []string{"http://host:2379\n", second}, TLS: &tls.Config{}}
+	_, err := dial.FromConfig(t.Context(), config)
+	assert.ErrorIs(t, err, creds.ErrTLSOff, "a line break at the end of a file isn't part of the endpoint")
 }
 
 // usesTLS reports whether the connection that the connect function opens begins with a TLS
