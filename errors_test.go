@@ -92,7 +92,7 @@ func TestNoAnswer(t *testing.T) {
 		check("Close", closing.Close) // first, because the lease expires partway through the other calls
 		check("Unlock", func() error { return c.Unlock("name", nil) })
 		for what, call := range calls {
-			if what != "Unlock" {
+			if what != "Unlock" && what != "Watch" { // Watch waits for the outage to end
 				check(what, func() error { return call(c, "free for "+what, "v") })
 			}
 		}
