@@ -114,6 +114,7 @@ func (u *user) watch() {
 				time.Sleep(upTo(u.rand, grace))
 			}
 		case err := <-returned:
+			u.checkWatchOutlastsOutage(name, err)
 			u.watchFailed(w.lock, err)
 			return
 		case <-end:

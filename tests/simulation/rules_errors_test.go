@@ -219,6 +219,14 @@ func (u *user) checkError(c *call, name string, err error) {
 	u.broken("client %s: %s of %s failed although etcd is responding: %v", u.client.name, c.method, name, err)
 }
 
+// checkWatchOutlastsOutage checks that Watch never gives up because etcd is unresponsive, even
+// before its first read has succeeded. It applies during the storm too, and locks u.mu.
+func (u *user) checkWatchOutlastsOutage(name string, err error) {
+	if errors.Is(err, locker.ErrNoAnswer) {
+		u.fail("client %s gave up watching %s: %v", u.client.name, name, err)
+	}
+}
+
 // checkObserverError checks that while etcd is responding, Get, Holders, Watch and Follow fail only
 // because the client is closed. verb is "read" or "watch".
 func (u *user) checkObserverError(verb, name string, err error) {
