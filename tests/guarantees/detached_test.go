@@ -36,7 +36,7 @@ func TestDetachedTTL(t *testing.T) {
 		return resp
 	}
 
-	detach("minimum", time.Millisecond)
+	detach("minimum", 100*time.Millisecond)
 	require.EqualValues(t, 2, lease("minimum").GrantedTTL)
 	detach("long", time.Minute+time.Millisecond)
 	require.EqualValues(t, 61, lease("long").GrantedTTL)
