@@ -84,7 +84,7 @@ func TestDetach_RoundsTheTTLUp(t *testing.T) {
 		etcd := server.Etcd()
 
 		for ttl, want := range map[time.Duration]time.Duration{
-			1:                      2 * time.Second,
+			100 * time.Millisecond: 2 * time.Second,
 			5 * time.Second:        5 * time.Second,
 			5*time.Second + 1:      6 * time.Second,
 			year - time.Second + 1: year,
@@ -282,16 +282,16 @@ func TestDetach_DeadlineInCallback(t *testing.T) {
 	})
 }
 
-func TestDetach_WarnsAboutATTLWithoutAUnit(t *testing.T) {
-	behindProxy(t, func(t *testing.T, p *proxy) {
-		c := p.newClient(t)
-		mustDetach(t, c, "a", 500*time.Millisecond)
-		require.Empty(t, p.logged())
+// A number of seconds is a valid time.Duration, but far too short.
+func TestDetach_TTLWithoutAUnit(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		r := mustLock(t, server.NewClient(), "a", "v")
+		_, err := r.Detach(t.Context(), 600)
+		require.ErrorContains(t, err, "TTL 600ns is under 100ms: pass a time.Duration")
+		require.True(t, r.Held())
 
-		token := mustDetach(t, c, "b", 300)
-		require.Contains(t, p.logged(), "nanoseconds")
-		require.Contains(t, p.logged(), "ttl=300ns")
-		require.Equal(t, token, tokenOf(t, c, "b"))
+		_, err = r.Detach(t.Context(), 100*time.Millisecond)
+		require.NoError(t, err)
 	})
 }
 
