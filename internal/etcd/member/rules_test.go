@@ -428,7 +428,7 @@ func TestCandidates(t *testing.T) {
 
 func TestDurations(t *testing.T) {
 	const (
-		ttl     = 5 * time.Second  // the default
+		ttl     = 5 * time.Second  // a short one
 		timeout = 5 * time.Second  // the default
 		window  = ttl*2/3 - ttl/10 // from when a keepalive is due until the lease is lost
 	)
