@@ -122,7 +122,7 @@ func TestFinished_Tick(t *testing.T) {
 
 	p.signal(t, unix.SIGTERM)
 	require.Equal(t, exitOther, p.status(t))
-	require.Contains(t, p.all(t), "its background jobs had to be terminated")
+	require.Contains(t, p.all(t), "its tick is not complete")
 	expect(t, checkCritical, "has never succeeded, failing since", "check", name)
 
 	expect(t, 0, "terminated processes", "run", "-once", "2024-05-01", name, "--", "sh", "-c", "setsid sleep 300 &")
