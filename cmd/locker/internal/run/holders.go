@@ -36,7 +36,7 @@ func (h *held) isDetached(name string) bool {
 // otherKindHolder returns a client that holds name as a plain lock while this run holds it as a
 // read-write lock, or vice versa, or "" if there is none. The two kinds don't exclude each other,
 // which surprises users of flock, where there is only one kind. It costs one read, whose error is
-// ignored because the result is only for a warning.
+// ignored because a user may have permission for only one kind's keys.
 func (h *held) otherKindHolder(ctx context.Context, name string, o Options) string {
 	if o.slots > 0 {
 		return "" // a semaphore is neither kind
@@ -55,6 +55,15 @@ func (h *held) otherKindHolder(ctx context.Context, name string, o Options) stri
 		return ""
 	}
 	return readWriteHolders[0].String()
+}
+
+// otherKindError returns the error for a lock whose name is also held as the other kind of lock. It
+// ignores -busy-status, which would hide a mistake in the flags as routine contention.
+func otherKindError(name, holder string) error {
+	text := fmt.Sprintf("%s is held by %s; "+
+		"a plain lock and a read-write lock do not exclude each other, "+
+		"so use -s for readers and -x for writers", show.Text(name), holder)
+	return exit.Failure{Status: exit.Busy, Text: text}
 }
 
 // holderText describes who holds a lock that could not be acquired, or reports that no slot was
