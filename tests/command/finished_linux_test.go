@@ -53,8 +53,8 @@ func TestFinished(t *testing.T) {
 }
 
 // After a minute, `locker run` terminates the remaining background jobs, and suggests how to avoid
-// that. A run with a tick then fails, even if its command succeeded. In that case, only a numeric
-// tick is retried.
+// that. The run then fails, even if its command succeeded. In that case, a tick is retried only if
+// it is numeric, or if the failure was a nested run's.
 func TestFinished_Endless(t *testing.T) {
 	t.Parallel()
 	const retried = "^runs\n$"
@@ -65,7 +65,12 @@ func TestFinished_Endless(t *testing.T) {
 		name         string
 		*process
 	}{
-		{script: "sleep 300 &", again: retried},
+		{
+			script: "sleep 300 &",
+			status: exitOther,
+			says:   `counts as failed \(use -leave-running.*\)\n$`,
+			again:  retried,
+		},
 		{script: "sleep 300 & exit 3", status: 3, again: retried},
 		{tick: "2024-05-01", script: "sleep 300 & exit 3", status: 3, again: retried},
 		{
@@ -81,6 +86,13 @@ func TestFinished_Endless(t *testing.T) {
 			status: exitOther,
 			says:   "counts as failed .*-leave-running.*; this tick will not be retried\n$",
 			again:  "^locker: .* already ran and failed for tick 2024-05-01T.*\n$",
+		},
+		{
+			tick:   "2024-05-01",
+			script: `'` + program + `' run "$LOCKER_NAME-inner" -- sh -c 'sleep 300 &'`,
+			status: exitOther,
+			says:   `counts as failed \(use -leave-running.*\)\n$`,
+			again:  retried,
 		},
 	}
 	run := func(tick, name, script string) []string {
