@@ -163,6 +163,45 @@ func TestDescendants_LeaveRunning(t *testing.T) {
 	}
 }
 
+// If a signal kills a script, -leave-running doesn't apply, or the script's current step would run
+// alongside the next holder. It still applies to a script that handles the signal.
+func TestDescendants_LeaveRunningAfterASignal(t *testing.T) {
+	t.Parallel()
+	const step = `sh -c 'trap "" TERM; echo ready; exec sleep 300 >/dev/null 2>&1'`
+	for what, c := range map[string]struct {
+		script string
+		direct bool // the signal goes to the script instead of `locker run`
+		lives  bool
+	}{
+		"forwarded": {script: step + "; true"},
+		"direct":    {script: step + "; true", direct: true},
+		"handled":   {script: "trap 'exit 143' TERM; " + step + " & wait", lives: true},
+	} {
+		t.Run(what, func(t *testing.T) {
+			t.Parallel()
+			l := newLife(t)
+			name := etcdtest.NewName()
+			p := start(t, machines, "run", "-leave-running", name, "--", "sh", "-c", l.script()+c.script)
+			l.awaitStart(t)
+			p.awaitOutput(t, "ready")
+			overlap := rival(t, name, l)
+
+			target := p.Process.Pid
+			if c.direct {
+				target = l.shell
+			}
+			require.NoError(t, unix.Kill(target, unix.SIGTERM))
+
+			require.Equal(t, c.lives, etcdtest.ReceiveWithin(t, overlap, soon))
+			require.Equal(t, exitSignal(unix.SIGTERM), p.status(t))
+
+			for _, pid := range l.processes() {
+				require.NoError(t, unix.Kill(pid, unix.SIGKILL))
+			}
+		})
+	}
+}
+
 // If `locker run` is paused past its deadline, -leave-running doesn't apply. The guard stays until
 // every process is gone, even one that outlasts the command, and says why it killed them.
 func TestDescendants_LeaveRunningAfterAPause(t *testing.T) {

@@ -16,7 +16,8 @@
 // The processes that a command leaves behind are either background jobs, which still work for the
 // command and get time to finish, or daemons, which don't. Once the wait for background jobs is
 // over, all remaining processes may linger briefly to exit by themselves. They are then sent
-// SIGTERM and finally SIGKILL, unless the user asked to leave them running.
+// SIGTERM and finally SIGKILL, unless the user asked to leave them running and the command exited
+// by itself.
 //
 // On Linux, both `locker run` and the guard adopt orphaned descendants, so if one of them dies, the
 // other can still find every process.
