@@ -106,7 +106,8 @@ func TestJobs_Unfinished(t *testing.T) {
 	require.Equal(t, "OK: "+success+runs, statusLine(good, crashing))
 }
 
-// By default, a job may take its recorded interval plus 2h, and never less than 26h.
+// By default, a job may take its recorded interval plus 2h. A frequent job gets a second interval,
+// up to 26h in total, which is also the limit if no interval is recorded.
 func TestJobs_DefaultLimit(t *testing.T) {
 	const month = 30 * 24 * time.Hour
 	for _, c := range []struct {
@@ -116,8 +117,17 @@ func TestJobs_DefaultLimit(t *testing.T) {
 		{month, 0, month + time.Hour, OK},
 		{month, 0, month + 3*time.Hour, Critical},
 		{month, 26 * time.Hour, 27 * time.Hour, Critical},
-		{time.Minute, 0, 25 * time.Hour, OK},
-		{time.Minute, 0, 27 * time.Hour, Critical},
+		{24 * time.Hour, 0, 26 * time.Hour, OK},
+		{24 * time.Hour, 0, 26*time.Hour + time.Second, Critical},
+		{18 * time.Hour, 0, 26 * time.Hour, OK},
+		{18 * time.Hour, 0, 26*time.Hour + time.Second, Critical},
+		{time.Hour, 0, 4 * time.Hour, OK},
+		{time.Hour, 0, 4*time.Hour + time.Second, Critical},
+		{time.Hour, 26 * time.Hour, 25 * time.Hour, OK},
+		{time.Minute, 0, 122 * time.Minute, OK},
+		{time.Minute, 0, 123 * time.Minute, Critical},
+		{0, 0, 26 * time.Hour, OK},
+		{0, 0, 26*time.Hour + time.Second, Critical},
 	} {
 		record := ended(day)
 		record.Next = day.Add(c.interval)
