@@ -24,7 +24,7 @@ token. The lock stays held until someone releases it or its TTL expires. Your
 script is neither notified nor stopped when that happens, so prefer locker run
 for work that fits in one command. While it waits, acquire reports its
 progress on standard error. TIME is a duration such as 1m30s or 7d, or a
-number of seconds.
+number of seconds. A -ttl of up to 24 could mean hours, so it needs a unit.
 
 Locks are not reentrant: a locker run or acquire with the same NAME waits for
 this lock, even in the script that holds it.

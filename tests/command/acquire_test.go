@@ -83,7 +83,7 @@ func TestAcquire_Usage(t *testing.T) {
 		"-ttl 1h -try -wait 1m NAME":  "mutually exclusive",
 		"-ttl 1h -s NAME":             "not defined: -s",
 		"-ttl 1h NAME/.slots/#0":      "reserved",
-		"-ttl 2 -try -wait 1m a":      "-ttl 2 is in seconds",
+		"-ttl 2 NAME":                 "-ttl 2 is in seconds",
 		"-ttl 1h NAME/.waiting/entry": "reserved",
 	} {
 		argv := replace(strings.Fields("acquire "+args), "NAME", name)
