@@ -1,6 +1,8 @@
 package command
 
 import (
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -54,4 +56,31 @@ func TestTLS_Pipes(t *testing.T) {
 	script = `"$0" --cacert "$1" --cert /dev/fd/4 --key /dev/stdin run job -- true 4<"$2" <"$3"`
 	p = launch(t, shell(script, program, files.CA, files.Cert, files.Key), network.Endpoints())
 	require.Zero(t, p.status(t))
+}
+
+// A first endpoint that starts with http:// would turn off TLS for all of them, and send a password
+// in clear text. If other settings ask for TLS, that is a usage error, which -wait doesn't retry.
+func TestTLS_TurnedOff(t *testing.T) {
+	t.Parallel()
+	files := certs.NewAuthority(t).IssueFiles(t, t.TempDir(), "client")
+	address := strings.TrimPrefix(machines[0], "http://")
+	plain, secure := "http://"+address, "https://"+address
+
+	for what, flags := range map[string][]string{
+		"a CA":                 {"-endpoints", plain, "-cacert", files.CA},
+		"a client certificate": {"-endpoints", plain, "-cert", files.Cert, "-key", files.Key},
+		"a later endpoint":     {"-endpoints", plain + "," + secure},
+	} {
+		t.Run(what, func(t *testing.T) {
+			t.Parallel()
+			name := etcdtest.NewName()
+			for _, command := range [][]string{{"get", name}, {"run", "-wait", "1h", name, "--", "true"}} {
+				expect(t, exitUsage, "turns off TLS; use https://\n$", slices.Concat(flags, command)...)
+			}
+		})
+	}
+
+	// As with etcdctl, the scheme takes precedence over flags that name no certificate.
+	expectStatus(t, exitNotFound, "-endpoints", plain, "-insecure-transport=false", "-insecure-skip-tls-verify",
+		"get", etcdtest.NewName())
 }
