@@ -14,9 +14,9 @@ import (
 	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
-// testDetached checks that clients of an earlier version see a detached lock as an ordinary held
+// testDetached checks that clients of the previous release see a detached lock as an ordinary held
 // lock, and that their own locks are safe from Extend and Release. worker and try are the programs
-// of those names, built with that version.
+// of those names, built with that release.
 func testDetached(t *testing.T, worker, try string) {
 	t.Parallel()
 	ctx := t.Context()

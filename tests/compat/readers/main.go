@@ -1,5 +1,5 @@
 // Command readers acquires a read-write lock for reading and writing from several goroutines. Tests
-// build it with several versions of locker.
+// build it with two versions of locker.
 //
 //	readers ENDPOINTS NAME FILE
 //

@@ -1,5 +1,5 @@
 // Command runner imitates `locker run` with calls to the library, so that tests can give both the
-// same command line. Tests build it with several versions of locker.
+// same command line. Tests build it with two versions of locker.
 //
 //	runner run [-try] [-s | -x | -n SLOTS | -once TIME] [-ttl TTL] [-value VALUE] NAME -- COMMAND...
 package main

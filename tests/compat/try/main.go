@@ -1,5 +1,5 @@
 // Command try calls Lock once, and prints the Report's Msg and the lock's value. Tests build it
-// with earlier versions of locker, so it uses only the API that they all have.
+// with the previous release.
 //
 //	try ENDPOINTS NAME
 package main

@@ -1,5 +1,5 @@
-// Command worker repeatedly acquires and releases a lock. Tests build it with several versions of
-// locker, so it uses only the API that they all have.
+// Command worker repeatedly acquires and releases a lock. Tests build it with two versions of
+// locker.
 //
 //	worker ENDPOINTS NAME VALUE STORE SLOTS
 //
