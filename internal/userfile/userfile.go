@@ -1,5 +1,5 @@
-// Package userfile reads the files that a user points to, which may be huge, endless or in the
-// wrong encoding.
+// Package userfile reads the files that a user points to, which may be huge, endless or encoded as
+// UTF-16.
 package userfile
 
 import (
@@ -8,10 +8,17 @@ import (
 	"io/fs"
 	"os"
 	"strings"
+
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
 // Read returns the contents and the mode of a file or pipe. It fails as soon as it has read more
 // than maxMiB mebibytes.
+//
+// A byte order mark at the start is removed, and UTF-16 that follows one is converted to UTF-8. All
+// other bytes are returned unchanged, because they may be binary data or part of a password. That
+// includes carriage returns, and the marks in the middle of concatenated files.
 func Read(path string, maxMiB int64) (text string, mode fs.FileMode, err error) {
 	file, err := os.Open(path)
 	if err != nil {
@@ -40,21 +47,7 @@ func Read(path string, maxMiB int64) (text string, mode fs.FileMode, err error) 
 	if n > maxBytes {
 		return "", 0, fmt.Errorf("%s exceeds the size limit of %d MiB", path, maxMiB)
 	}
-	return contents.String(), info.Mode(), nil
-}
 
-// IsUTF16 reports whether text that should start with an ASCII character is encoded as UTF-16, with
-// or without a byte order mark.
-func IsUTF16(text string) bool {
-	const (
-		littleEndianBOM = "\xff\xfe"
-		bigEndianBOM    = "\xfe\xff"
-	)
-	if strings.HasPrefix(text, littleEndianBOM) || strings.HasPrefix(text, bigEndianBOM) {
-		return true
-	}
-
-	// In UTF-16, an ASCII character takes two bytes, one of which is zero.
-	firstChar := text[:min(2, len(text))]
-	return strings.Contains(firstChar, "\x00")
+	text, _, err = transform.String(unicode.BOMOverride(transform.Nop), contents.String())
+	return text, info.Mode(), err
 }

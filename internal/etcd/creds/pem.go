@@ -44,9 +44,8 @@ func (f pemFile) reread() (pemFile, error) {
 	return openPEM(f.path)
 }
 
-// editorMarks removes the byte order marks and carriage returns that editors add and package pem
-// rejects. A byte order mark may precede any block, because bundles are made by concatenating
-// files.
+// editorMarks removes what makes package pem skip a block: carriage returns, and the byte order
+// marks that are left inside a bundle when files are concatenated.
 var editorMarks = strings.NewReplacer("\ufeff", "", "\r\n", "\n", "\r", "\n")
 
 func (f pemFile) bytes() []byte { return []byte(editorMarks.Replace(f.text)) }
@@ -70,8 +69,6 @@ func (f pemFile) formatProblem() string {
 	text := string(f.bytes())
 	hasBeginLine := strings.Contains(text, "-----BEGIN")
 	switch {
-	case userfile.IsUTF16(text):
-		return "is encoded as UTF-16; save it as UTF-8"
 	case strings.HasPrefix(text, asn1Sequence) && !hasBeginLine:
 		return "is in a binary format such as DER or PKCS #12; convert it to PEM"
 	case encryptedKey.MatchString(text):

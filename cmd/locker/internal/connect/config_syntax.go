@@ -1,13 +1,11 @@
 package connect
 
 import (
-	"errors"
 	"fmt"
 	"regexp"
 	"strings"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
-	"github.com/PumpkinSeed/locker/internal/userfile"
 )
 
 // An assignment is a NAME=VALUE line of the configuration file.
@@ -33,10 +31,6 @@ var (
 // order mark, CR or CRLF, export, spaces around = and trailing comments. Values that a shell would
 // expand are rejected. Errors never quote a value or a malformed line, which may hold a password.
 func parseConfig(text string) (assignments []assignment, err error) {
-	if userfile.IsUTF16(text) {
-		return nil, errors.New("the file is encoded as UTF-16; save it as UTF-8")
-	}
-
 	for i, line := range configLine.FindAllString(text, -1) {
 		number := i + 1
 

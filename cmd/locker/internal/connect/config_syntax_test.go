@@ -1,11 +1,9 @@
 package connect
 
 import (
-	"encoding/binary"
 	"slices"
 	"strings"
 	"testing"
-	"unicode/utf16"
 
 	"github.com/stretchr/testify/require"
 
@@ -72,17 +70,6 @@ func TestParseConfig_LineEnds(t *testing.T) {
 		assignments, err := parseConfig(text)
 		require.NoError(t, err)
 		require.Equal(t, []assignment{{2, "A", "a"}, {4, "B", "b"}, {5, "C", "c"}}, assignments, "%q", end)
-	}
-}
-
-func TestParseConfig_UTF16(t *testing.T) {
-	for _, order := range []binary.ByteOrder{binary.LittleEndian, binary.BigEndian} {
-		for _, text := range []string{"\ufeffA=b\r\n", "A=b\r\n", "# comment"} {
-			encoded, err := binary.Append(nil, order, utf16.Encode([]rune(text)))
-			require.NoError(t, err)
-			_, err = parseConfig(string(encoded))
-			require.ErrorContains(t, err, "UTF-16")
-		}
 	}
 }
 
