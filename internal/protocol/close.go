@@ -15,6 +15,10 @@ import (
 // maxOneByOne is the longest that Close spends releasing locks individually.
 const maxOneByOne = time.Second
 
+// closeMargin is how much longer than the client's timeout Close waits for callbacks, so that in an
+// outage, closing times out first if they return promptly.
+const closeMargin = 250 * time.Millisecond
+
 // errCallbacks is the error of a Close that can't wait any longer.
 var errCallbacks = errors.New("a callback is still running, and keeps its lock until it returns")
 
@@ -36,8 +40,7 @@ func (c *Client) Close() error {
 		return c.closeErr
 	}
 
-	// Wait a little longer than c.close takes, so that it finishes first after prompt callbacks.
-	patience := max(c.etcd.Timeout+maxWrapUp, c.etcd.Timeout) // the sum can overflow
+	patience := max(c.etcd.Timeout+closeMargin, c.etcd.Timeout) // the sum can overflow
 	select {
 	case <-c.closeDone:
 		return c.closeErr
