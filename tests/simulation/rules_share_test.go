@@ -14,6 +14,13 @@ func (s *jobs) checkWorksAlone(partition int, previous, w *shareWorker) (ok bool
 	if !bothLive || s.deletionMayBeUnnoticed() {
 		return true
 	}
+
+	// The storm can delay every message that would show a deletion, while keepalives get through.
+	// As in checkLossNoticed, that time doesn't count.
+	sinceStorm := -s.stormLeft()
+	if previous.keyDeleted && sinceStorm <= s.ttl {
+		return true
+	}
 	s.broken("replicas %s and %s worked on partition %d at the same time", previous.by, w.by, partition)
 	return false
 }
