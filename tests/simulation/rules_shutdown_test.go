@@ -54,8 +54,7 @@ func (s *simulation) checkQuietClose(c *client, err error) {
 		return
 	}
 
-	// Close is called at the end of the grace period, or else when no callback is left.
-	limit := c.graceEnd.Add(s.timeout)
+	limit := c.closeCalledAt.Add(s.timeout)
 	stoppedNearLimit := c.stoppedAt.Sub(limit).Abs() < grace+s.slack()
 	if s.exempt(lateCallback, stoppedNearLimit && errors.Is(err, locker.ErrNoAnswer)) {
 		return
