@@ -36,7 +36,7 @@ func (c *Client) awaitWaiter(outer context.Context, h *holds.Hold) bool {
 		return c.watchQueue(ctx, h, retrier, found)
 	})
 
-	gaveUp := ctx.Err() == nil && !c.Closed()
+	gaveUp := ctx.Err() == nil && !c.Closing()
 	if gaveUp {
 		c.log.Warn("locker: cannot watch for waiters; Contended will miss other clients",
 			"key", h.Name, "cause", err)
