@@ -76,6 +76,27 @@ func BenchmarkDrain(b *testing.B) {
 	}
 }
 
+// BenchmarkClose closes a client that holds many locks.
+func BenchmarkClose(b *testing.B) {
+	for _, n := range []int{1, 10_000} {
+		b.Run(fmt.Sprint("names=", n), func(b *testing.B) {
+			etcd := lockertest.NewServer(b).Etcd()
+			b.ReportAllocs()
+			for b.Loop() {
+				b.StopTimer()
+				c, err := locker.NewFromClient(b.Context(), etcd, 60)
+				require.NoError(b, err)
+				for i := range n {
+					require.NoError(b, c.Lock(fmt.Sprint("orders/", i), "1", nil).Err)
+				}
+				b.StartTimer()
+
+				require.NoError(b, c.Close())
+			}
+		})
+	}
+}
+
 // BenchmarkManyNames acquires and releases many locks while a second client follows each of them.
 // The cost per name should be about the same at both sizes. If it grows with the number of names,
 // something scans all keys or all watches.
