@@ -60,3 +60,32 @@ func TestReap_OutOfTime(t *testing.T) {
 	require.True(t, c.reap(now+time.Hour))
 	require.False(t, c.unreaped)
 }
+
+// Work that appears only after the wait for background jobs has ended gets the rest of the minute,
+// unless a signal has asked for an exit in the meantime.
+func TestWindDown_LateDaemon(t *testing.T) {
+	command := exec.Command("true")
+	require.NoError(t, command.Run())
+
+	daemon := exec.CommandContext(t.Context(), "sleep", "300")
+	daemon.SysProcAttr = &unix.SysProcAttr{Setsid: true}
+	require.NoError(t, daemon.Start())
+	t.Cleanup(func() { daemon.Wait() })
+
+	exitedAt := proc.Clock()
+	lingering := func() *supervisor {
+		return &supervisor{child: &child{group: command.Process.Pid}, exitedAt: exitedAt, lingerStart: exitedAt}
+	}
+
+	s := lingering()
+	for _, after := range []time.Duration{lingerTimeout, finishTimeout - Interval} {
+		s.windDown(exitedAt + after)
+		require.False(t, s.leftBehindSignaled)
+		require.False(t, s.mustKill(exitedAt+after))
+	}
+
+	s = lingering()
+	s.pass(unix.SIGTERM, exitedAt)
+	s.windDown(exitedAt + lingerTimeout)
+	require.True(t, s.leftBehindSignaled)
+}
