@@ -52,16 +52,7 @@ func (s *jobs) runCrashing() {
 	s.settled = s.start
 	if oneIn(r, 3) {
 		s.settled = calm.Add(jobSettled)
-		s.net.Duplicate = func(replica, what string) {
-			s.notice("etcd applies a duplicate from replica %s: %s", replica, what)
-		}
-		s.net.SetFaults(simnet.Faults{
-			Late:       r.IntN(100),
-			Lost:       r.IntN(100),
-			Refused:    r.IntN(100),
-			Broken:     r.IntN(100),
-			Duplicated: r.IntN(10),
-		}, calm)
+		s.disturbMessages(r, calm)
 	}
 
 	var running sync.WaitGroup

@@ -66,8 +66,10 @@ func (o *operator) replaceLeader(outage, d time.Duration) {
 }
 
 // lag stops a random member from applying commits for d.
-func (o *operator) lag(r *rand.Rand, d time.Duration) {
-	m := o.cluster.Members()[r.IntN(members)]
+func (o *operator) lag(r *rand.Rand, d time.Duration) { lag(o.cluster, r, d) }
+
+func lag(cluster *memetcd.Cluster, r *rand.Rand, d time.Duration) {
+	m := cluster.Members()[r.IntN(members)]
 	m.Lag(true)
 	time.Sleep(d)
 	m.Lag(false)

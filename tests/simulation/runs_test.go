@@ -154,10 +154,11 @@ func TestReplay(t *testing.T) {
 	tests := map[string]func(run) *history{
 		"TestSimulation": func(r run) *history { return &simulate(t, r).history },
 		"TestJobs":       func(r run) *history { return &simulateJobs(t, r).history },
+		"TestResizes":    func(r run) *history { return &simulateResizes(t, r).history },
 	}
 	for test, simulate := range tests {
 		for i := range *replays {
-			unusedSeed := test == "TestJobs" && i%10 != 0
+			unusedSeed := test != "TestSimulation" && i%10 != 0
 			if !processes.Mine(i) || unusedSeed {
 				continue
 			}
