@@ -1,6 +1,7 @@
 package faults
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -120,6 +121,36 @@ func TestStays(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			h := &history{}
 			h.checkStays("name", test.records)
+			requireBroken(t, h, test.broken)
+		})
+	}
+}
+
+func TestOneCount(t *testing.T) {
+	a, b := &process{number: 1}, &process{number: 2}
+	work := func(by *process, partition string, count int, from, to instant) []record {
+		name := shared + " " + partition
+		return []record{
+			{by: by, Kind: entered, Name: name, Value: writing, Count: count, From: from, To: from, Token: 1},
+			{by: by, Kind: left, Name: name, From: to, To: to, Token: 1},
+		}
+	}
+
+	for what, test := range map[string]struct {
+		records []record
+		broken  string // "" if no rule is broken
+	}{
+		"one count":           {slices.Concat(work(a, "0", 2, 1, 4), work(b, "1", 2, 2, 3)), ""},
+		"one after the other": {slices.Concat(work(a, "0", 2, 1, 2), work(b, "1", 3, 3, 4)), ""},
+		"two counts":          {slices.Concat(work(a, "0", 2, 1, 3), work(b, "1", 3, 2, 4)), "0 of 2, and client 2"},
+		"a slow callback": {
+			slices.Concat(work(a, "0", 2, 1, 9), work(a, "1", 2, 2, 3), work(b, "2", 3, 4, 5)),
+			"0 of 2, and client 2",
+		},
+	} {
+		t.Run(what, func(t *testing.T) {
+			h := &history{records: test.records}
+			h.check()
 			requireBroken(t, h, test.broken)
 		})
 	}

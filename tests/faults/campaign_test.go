@@ -12,11 +12,14 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"os"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
@@ -50,14 +53,16 @@ func TestMain(m *testing.M) {
 // A campaign is one test run: an etcd cluster, its clients, and the faults injected so far. Each
 // client runs in a numbered slot, and a killed client is replaced in the same slot.
 type campaign struct {
-	t         *testing.T
-	cluster   *etcdtest.Cluster
-	etcd      *clientv3.Client
-	password  string             // "" if authentication is disabled
-	measure   bool               // the clients report their resource usage
-	faultsEnd instant            // 0 if there are no faults
-	networks  []etcdtest.Network // each slot's network path to etcd
-	clients   []*process         // each slot's current client; owned by the client-fault goroutine
+	t          *testing.T
+	cluster    *etcdtest.Cluster
+	etcd       *clientv3.Client
+	password   string             // "" if authentication is disabled
+	measure    bool               // the clients report their resource usage
+	shareOnly  bool               // the clients call only Share
+	faultsEnd  instant            // 0 if there are no faults
+	partitions int                // what new clients get as config.Partitions
+	networks   []etcdtest.Network // each slot's network path to etcd
+	clients    []*process         // each slot's current client; owned by the client-fault goroutine
 
 	mu     sync.Mutex // guards the fields below
 	all    []*process
@@ -88,13 +93,10 @@ func (f fault) lingering(d time.Duration) fault {
 
 func (f fault) overlaps(from, to instant) bool { return f.from < to && f.to > from }
 
-// newCampaign starts a cluster and its clients. If measure is set, the clients report their
-// resource usage and expect no faults.
-func newCampaign(t *testing.T, measure bool) *campaign {
-	c := &campaign{t: t, measure: measure}
-	if !measure {
-		c.faultsEnd = now().add(*length)
-	}
+// start starts the campaign's cluster and its clients.
+func (c *campaign) start() {
+	t := c.t
+	c.partitions = partitions
 
 	c.cluster = etcdtest.New(t, etcdtest.Options{
 		Members:    members,
@@ -114,7 +116,6 @@ func newCampaign(t *testing.T, measure bool) *campaign {
 		c.networks = append(c.networks, etcdtest.NewNetwork(t, c.cluster.Endpoints()))
 		c.clients = append(c.clients, c.spawn(slot))
 	}
-	return c
 }
 
 // connect returns an etcd client with a fresh auth token.
@@ -131,7 +132,8 @@ func (c *campaign) connect() *clientv3.Client {
 }
 
 func TestFaults(t *testing.T) {
-	c := newCampaign(t, false /* measure */)
+	c := &campaign{t: t, faultsEnd: now().add(*length)}
+	c.start()
 	t.Logf("seed %d", *seed)
 
 	// Members and clients fail on independent schedules, so their faults can overlap.
@@ -149,6 +151,46 @@ func TestFaults(t *testing.T) {
 	c.checkShares()
 	c.finish()
 	c.check()
+}
+
+// In a rolling deploy that changes the partition count, the group switches once, and the two counts
+// never work at the same time.
+func TestRollingResize(t *testing.T) {
+	c := &campaign{t: t, shareOnly: true}
+	c.start()
+	c.checkShares()
+
+	const resized = 32
+	c.partitions = resized
+	for slot, old := range c.clients {
+		c.clients[slot] = c.spawn(slot)
+		c.awaitCountKey(c.clients[slot])
+		c.stop(old)
+	}
+	c.checkShares()
+	c.finish()
+
+	h := c.history()
+	h.check()
+	require.Empty(t, h.broken)
+	require.Equal(t, []int{partitions, resized}, h.countsInUse())
+}
+
+// awaitCountKey waits until a client has joined the Share group.
+func (c *campaign) awaitCountKey(p *process) {
+	isOwn := func(kv *mvccpb.KeyValue) bool { return strings.HasSuffix(string(kv.Value), fmt.Sprint(" ", p.number)) }
+	etcdtest.EventuallyWithin(c.t, timeout, "the client has a count key", func() bool {
+		resp, err := c.etcd.Get(c.t.Context(), keys.Counts(shared), clientv3.WithPrefix())
+		return err == nil && slices.ContainsFunc(resp.Kvs, isOwn)
+	})
+}
+
+// stop shuts a client down gracefully, and waits for it to exit.
+func (c *campaign) stop(p *process) {
+	p.in.Write([]byte(finishCommand))
+	p.in.Close()
+	etcdtest.ReceiveWithin(c.t, p.gone, 3*ttl+timeout)
+	require.True(c.t, p.cmd.ProcessState.Success(), "client %d: %v", p.number, p.cmd.ProcessState)
 }
 
 // finish tells the clients to stop working, and checks that they leave no keys, no watches and at
@@ -212,7 +254,7 @@ func (c *campaign) unseal() {
 func (c *campaign) checkShares() {
 	etcdtest.EventuallyWithin(c.t, 4*ttl, "all clients have even shares", func() bool {
 		slots, err := c.etcd.Get(c.t.Context(), keys.Slots(keys.SlotQueue(shared)), clientv3.WithPrefix())
-		if err != nil || len(slots.Kvs) != partitions {
+		if err != nil || len(slots.Kvs) != c.partitions {
 			return false
 		}
 
@@ -221,7 +263,7 @@ func (c *campaign) checkShares() {
 			heldBy[string(kv.Value)]++
 		}
 		for _, p := range c.clients {
-			if heldBy[fmt.Sprint(p.number)] != partitions/processes {
+			if heldBy[fmt.Sprint(p.number)] != c.partitions/processes {
 				return false
 			}
 		}

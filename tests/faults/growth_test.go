@@ -26,7 +26,8 @@ const startupSamples = 2
 // Without faults, no call may fail, no lock may be lost, and the clients' resource usage must not
 // grow. Run with -for 1h to find slow leaks. Leaks in etcd are checked once the clients are idle.
 func TestGrowth(t *testing.T) {
-	c := newCampaign(t, true /* measure */)
+	c := &campaign{t: t, measure: true}
+	c.start()
 	time.Sleep(*length)
 	c.finish()
 

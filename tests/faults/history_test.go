@@ -28,12 +28,18 @@ type history struct {
 	broken  []string // the violated guarantees
 }
 
-// check verifies the campaign's history, and fails the test for each violated guarantee.
-func (c *campaign) check() {
+// history returns the campaign's history. All clients must have exited.
+func (c *campaign) history() *history {
 	h := &history{changes: c.changes(), faults: c.faults}
 	for _, p := range c.all {
 		h.records = append(h.records, p.records...)
 	}
+	return h
+}
+
+// check verifies the campaign's history, and fails the test for each violated guarantee.
+func (c *campaign) check() {
+	h := c.history()
 	h.check()
 
 	counts := map[string]int{}
@@ -47,6 +53,7 @@ func (c *campaign) check() {
 		}
 	}
 	c.t.Logf("%d processes: %v", len(c.all), counts)
+	c.t.Logf("partition counts in use: %v", h.countsInUse())
 
 	for _, b := range h.broken {
 		c.t.Error(b)
@@ -196,6 +203,9 @@ type stay struct {
 
 func (s stay) writes() bool { return s.Value == writing }
 
+// compareStays orders stays by when they began.
+func compareStays(a, b stay) int { return int(a.To - b.To) }
+
 // stays returns the stays in a lock's records, in the order in which they began.
 func (h *history) stays(records []record) (stays []stay) {
 	ends := map[acquisition]instant{}
@@ -216,6 +226,30 @@ func (h *history) stays(records []record) (stays []stay) {
 		stays = append(stays, stay{record: r, until: until})
 	}
 
-	slices.SortFunc(stays, func(a, b stay) int { return int(a.To - b.To) })
+	slices.SortFunc(stays, compareStays)
 	return stays
+}
+
+// partitionStays returns the stays in all partitions, in the order in which they began.
+func (h *history) partitionStays() (stays []stay) {
+	byName := map[string][]record{}
+	for _, r := range h.records {
+		if strings.HasPrefix(r.Name, shared) {
+			byName[r.Name] = append(byName[r.Name], r)
+		}
+	}
+
+	for _, records := range byName { // partitions that were acquired together have the same token
+		stays = append(stays, h.stays(records)...)
+	}
+	slices.SortFunc(stays, compareStays)
+	return stays
+}
+
+// countsInUse returns the partition counts that clients have worked with, in order.
+func (h *history) countsInUse() (counts []int) {
+	for _, s := range h.partitionStays() {
+		counts = append(counts, s.Count)
+	}
+	return slices.Compact(counts)
 }

@@ -172,8 +172,8 @@ func (c *campaign) crashCallback(command string) injector {
 		select {
 		case <-p.gone:
 		case <-time.After(timeout):
-			// No callback is running, because earlier panics have locked all the partitions for
-			// minutes.
+			// No callback is running, because the client stands by, or earlier panics have locked
+			// all the partitions for minutes.
 			p.kill()
 		}
 

@@ -41,26 +41,30 @@ const (
 
 // A config is what the parent tells a new client.
 type config struct {
-	Seed      uint64
-	Number    int
-	Slot      int
-	Endpoints []string
-	Password  string
-	Measure   bool    // print measured records
-	FaultsEnd instant // 0 if there are no faults
+	Seed       uint64
+	Number     int
+	Slot       int
+	Endpoints  []string
+	Password   string
+	Measure    bool    // print measured records
+	ShareOnly  bool    // call only Share
+	FaultsEnd  instant // 0 if there are no faults
+	Partitions int     // the number to use once the faults have ended
 }
 
 // spawn starts a client, and waits until it has connected.
 func (c *campaign) spawn(slot int) *process {
 	p := c.newProcess(slot)
 	cfg, err := json.Marshal(config{
-		Seed:      *seed,
-		Number:    p.number,
-		Slot:      slot,
-		Endpoints: c.networks[slot].Endpoints(),
-		Password:  c.password,
-		Measure:   c.measure,
-		FaultsEnd: c.faultsEnd,
+		Seed:       *seed,
+		Number:     p.number,
+		Slot:       slot,
+		Endpoints:  c.networks[slot].Endpoints(),
+		Password:   c.password,
+		Measure:    c.measure,
+		ShareOnly:  c.shareOnly,
+		FaultsEnd:  c.faultsEnd,
+		Partitions: c.partitions,
 	})
 	require.NoError(c.t, err)
 

@@ -50,6 +50,7 @@ type record struct {
 	Name     string         `json:",omitempty"`
 	Value    string         `json:",omitempty"`
 	Token    int64          `json:",omitempty"`
+	Count    int            `json:",omitempty"` // a Share callback's number of partitions
 	From, To instant        // when the call began and returned
 	Limit    instant        `json:",omitempty"` // the call's deadline
 	Lost     bool           `json:",omitempty"` // the lock was lost before it was released

@@ -38,6 +38,8 @@ func (h *history) check() {
 		h.checkWaits(name, records, holds)
 		h.checkLinearizable(name, records, holds)
 	}
+
+	h.checkOneCount()
 }
 
 // checkDeadline checks that a call returns within [late] of its deadline, unless its process was
@@ -159,6 +161,23 @@ func (h *history) checkTokenOrder(name string, previous, s stay) {
 	if s.Token <= previous.Token && !callbackRanAgain {
 		h.fail("%s: client %d writes with token %d, and there was token %d before",
 			name, s.by.number, s.Token, previous.Token)
+	}
+}
+
+// checkOneCount checks that no client starts on a partition while any is being worked on with
+// another partition count. There are no exceptions.
+func (h *history) checkOneCount() {
+	longest := map[int]stay{} // by count, the stay that ends last among those that have begun
+	for _, s := range h.partitionStays() {
+		for count, other := range longest {
+			if count != s.Count && s.To <= other.until {
+				h.fail("client %d works on %s of %d, and client %d on %s of %d",
+					other.by.number, other.Name, other.Count, s.by.number, s.Name, s.Count)
+			}
+		}
+		if s.until > longest[s.Count].until {
+			longest[s.Count] = s
+		}
 	}
 }
 
