@@ -1,8 +1,10 @@
 package guard
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"runtime"
 	"testing"
 	"time"
@@ -88,4 +90,54 @@ func TestWindDown_LateDaemon(t *testing.T) {
 	s.pass(unix.SIGTERM, exitedAt)
 	s.windDown(exitedAt + lingerTimeout)
 	require.True(t, s.leftBehindSignaled)
+}
+
+// A killed process has a second to exit from the end of the scan that found it, however slow that
+// scan was.
+func TestWarnIfStuck_SlowScan(t *testing.T) {
+	scanEnded := proc.Clock()
+	c := new(child)
+
+	c.warnIfStuck(scanEnded - time.Minute)
+	c.warnIfStuck(scanEnded + time.Second)
+	require.False(t, c.warned)
+}
+
+// A process that only lacks CPU time isn't called stuck.
+func TestReportSurvivors(t *testing.T) {
+	start := func(script string) (pid int) {
+		cmd := exec.Command("sh", "-c", script)
+		require.NoError(t, cmd.Start())
+		t.Cleanup(func() {
+			cmd.Process.Kill()
+			cmd.Wait()
+		})
+		return cmd.Process.Pid
+	}
+	blocked := start("kill -STOP $$")
+	require.NoError(t, unix.Waitid(unix.P_PID, blocked, nil, unix.WSTOPPED|unix.WNOWAIT, nil))
+	exited := start("true")
+	require.NoError(t, unix.Waitid(unix.P_PID, exited, nil, unix.WEXITED|unix.WNOWAIT, nil))
+
+	// Once the shell has created the file, it makes no more system calls.
+	spinning := filepath.Join(t.TempDir(), "spinning")
+	runnable := start(": >" + spinning + "; while :; do :; done")
+	require.Eventually(t, func() bool {
+		_, err := os.Stat(spinning)
+		return err == nil && !proc.IsStuck(runnable)
+	}, time.Minute, time.Millisecond)
+
+	output, err := os.Create(filepath.Join(t.TempDir(), "stderr"))
+	require.NoError(t, err)
+	defer output.Close()
+	stderr := os.Stderr
+	os.Stderr = output
+	reportSurvivors([]int{blocked, exited, runnable}, "waiting for", "survived SIGKILL")
+	os.Stderr = stderr
+
+	printed, err := os.ReadFile(output.Name())
+	require.NoError(t, err)
+	want := "locker: waiting for processes that are stuck in the kernel and survived SIGKILL: %d (sh)\n" +
+		"locker: waiting for killed processes that need more CPU time to exit: %d (sh)\n"
+	require.Equal(t, fmt.Sprintf(want, blocked, runnable), string(printed))
 }
