@@ -1,14 +1,20 @@
 package command
 
 import (
+	"context"
+	"net"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
+	"github.com/PumpkinSeed/locker/internal/memetcd"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // loginAs returns a function that starts `locker` with the given USER:PASSWORD.
@@ -92,22 +98,55 @@ func TestPassword_TickPermissions(t *testing.T) {
 	require.Contains(t, p.all(t), "no permission to read job/.once/run")
 }
 
+// slowCluster returns the endpoints of an in-memory etcd that requires root's password, and whose
+// responses to one gRPC method are slower than the CLI's default timeout.
+func slowCluster(t *testing.T, method string) (endpoints []string) {
+	t.Helper()
+	var slow atomic.Bool
+	delay := func(ctx context.Context, req any, info *grpc.UnaryServerInfo, serve grpc.UnaryHandler) (any, error) {
+		if slow.Load() && info.FullMethod == method {
+			syncutil.Sleep(ctx, 6*time.Second)
+		}
+		return serve(ctx, req)
+	}
+
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	cluster := memetcd.New(memetcd.Config{})
+	t.Cleanup(cluster.Close)
+	t.Cleanup(cluster.Leader().Serve(listener, grpc.ChainUnaryInterceptor(delay)))
+
+	endpoints = []string{listener.Addr().String()}
+	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
+	slow.Store(true)
+	return endpoints
+}
+
 // Logins are slow when many runs start at the same time. With -wait, `locker run` allows more time
 // for each successive attempt.
 func TestPassword_SlowLogin(t *testing.T) {
 	t.Parallel()
-	// With this bcrypt cost, a login takes half a second.
-	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1, Flags: []string{"--bcrypt-cost=13"}}).Endpoints()
-	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
-	credentials := "root:" + etcdtest.PasswordOf("root")
-	login := []string{"--user", credentials, "--dial-timeout", "50ms", "--command-timeout", "250ms", "run"}
+	endpoints := slowCluster(t, "/etcdserverpb.Auth/Authenticate")
+	login := []string{"--user", "root:" + etcdtest.PasswordOf("root"), "run"}
+	once := start(t, endpoints, append(login, "job", "--", "true")...)
+	waiting := start(t, endpoints, append(login, "-wait", "5m", "job", "--", "true")...)
 
-	p := start(t, endpoints, append(login, "job", "--", "true")...)
+	require.Equal(t, exitUnreachable, once.status(t))
+	require.Contains(t, once.all(t),
+		"if many clients authenticate at the same time, increase --dial-timeout (currently 5s)")
+
+	etcdtest.ReceiveWithin(t, waiting.ended, 3*time.Minute) // generous, for busy machines
+	require.Zero(t, waiting.status(t))
+}
+
+// If a request after the login is too slow, the advice names the limit of that request.
+func TestPassword_SlowRequest(t *testing.T) {
+	t.Parallel()
+	endpoints := slowCluster(t, "/etcdserverpb.Lease/LeaseGrant")
+	asRoot := loginAs(t, endpoints, "root:"+etcdtest.PasswordOf("root"))
+
+	p := asRoot("--command-timeout", "250ms", "run", "job", "--", "true")
 	require.Equal(t, exitUnreachable, p.status(t))
-	require.Contains(t, p.all(t),
-		"if many clients authenticate at the same time, increase --dial-timeout (currently 250ms)")
-
-	p = start(t, endpoints, append(login, "-wait", "5m", "job", "--", "true")...)
-	etcdtest.ReceiveWithin(t, p.ended, 3*time.Minute) // generous, for busy machines
-	require.Zero(t, p.status(t))
+	require.Contains(t, p.all(t), "if etcd is slow, increase --command-timeout (currently 250ms)")
+	require.NotContains(t, p.all(t), "--dial-timeout")
 }
