@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -88,14 +89,38 @@ func (l *life) awaitExit(t *testing.T) {
 
 // executes reports whether any tracked process can still execute an instruction. A killed process
 // can't, but it may keep its files open for seconds: Linux tears down its memory first, and that
-// can block on other processes that run the same binary. Without /proc, any process that has the
-// pipe open counts.
+// can block on other processes that run the same binary. Nor can a process that stays stopped until
+// it is killed, which executes waits for. Without /proc, any process that has the pipe open counts.
 func (l *life) executes() bool {
 	if !syncutil.Closed(l.began) || syncutil.Closed(l.over) {
 		return false
 	}
-	_, err := os.Stat("/proc/self")
-	return err != nil || len(l.processes()) > 0
+	if _, err := os.Stat("/proc/self"); err != nil {
+		return true
+	}
+
+	for deadline := time.Now().Add(soon); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+		processes := l.processes()
+		if len(processes) == 0 {
+			return false
+		}
+		if slices.ContainsFunc(processes, canRun) {
+			return true
+		}
+	}
+	return true // no one has killed the stopped processes
+}
+
+// canRun reports whether a process is neither stopped, about to stop, nor killed.
+func canRun(pid int) bool {
+	dir := fmt.Sprint("/proc/", pid)
+	status, _ := os.ReadFile(dir + "/status")
+	stopping := pending(string(status), "ShdPnd", unix.SIGSTOP)
+
+	// Read the state later, so that a signal that is no longer pending shows up in it.
+	status, _ = os.ReadFile(dir + "/status")
+	stopped := strings.Contains(string(status), "State:\tT")
+	return !stopping && !stopped && alive(dir)
 }
 
 // processes returns the PIDs of the processes that have the pipe open and haven't been killed.
@@ -137,16 +162,17 @@ func alive(dir string) bool {
 
 	const exiting, signaled = 0x4, 0x400 // PF_EXITING and PF_SIGNALED
 	exited := state == "" || state == "Z"
-	dying := flags&(exiting|signaled) != 0 || killed(string(status))
+	dying := flags&(exiting|signaled) != 0 || pending(string(status), "SigPnd", unix.SIGKILL)
 	return !exited && !dying
 }
 
-// killed reports whether SIGKILL is pending, given the contents of /proc/PID/status.
-func killed(status string) bool {
-	var pending uint64
-	_, text, _ := strings.Cut(status, "SigPnd:")
-	fmt.Sscanf(text, "%x", &pending)
-	return pending&(1<<(unix.SIGKILL-1)) != 0
+// pending reports whether a signal is in the named set of pending signals, given the contents of
+// /proc/PID/status.
+func pending(status, set string, signal unix.Signal) bool {
+	var signals uint64
+	_, text, _ := strings.Cut(status, set+":")
+	fmt.Sscanf(text, "%x", &signals)
+	return signals&(1<<(signal-1)) != 0
 }
 
 // rival waits for the lock in the background. Once it has acquired the lock, it sends on the
@@ -191,3 +217,22 @@ func requireNoOverlap(t *testing.T, overlap <-chan bool) {
 
 // stubborn returns a script that ignores SIGTERM and has a background child.
 func stubborn(l *life) string { return l.script() + "trap '' TERM; sleep 300 & sleep 300" }
+
+// A stopped process counts as executing unless it is killed before it resumes.
+func TestLife_Stopped(t *testing.T) {
+	t.Parallel()
+	if _, err := os.Stat("/proc/self"); err != nil {
+		t.Skip(err)
+	}
+
+	for next, executes := range map[unix.Signal]bool{unix.SIGKILL: false, unix.SIGCONT: true} {
+		l := newLife(t)
+		p := launch(t, shell(l.script()+"exec sleep 300"), nil /* endpoints */)
+		l.awaitStart(t)
+		require.True(t, l.executes())
+
+		p.signal(t, unix.SIGSTOP)
+		time.AfterFunc(100*time.Millisecond, func() { p.Process.Signal(next) })
+		require.Equal(t, executes, l.executes(), next)
+	}
+}
