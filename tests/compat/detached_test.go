@@ -20,7 +20,7 @@ import (
 func testDetached(t *testing.T, worker, try string) {
 	t.Parallel()
 	ctx := t.Context()
-	lock := newLock(t, 1)
+	lock := newLock(t, 0 /* slots */)
 	client, err := locker.New(machines, 10, 60, ctx)
 	require.NoError(t, err)
 	defer client.Close()

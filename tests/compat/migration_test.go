@@ -24,7 +24,7 @@ func TestMigration(t *testing.T) {
 			programs = append(programs, program)
 		}
 
-		t.Run(versions[0]+" to "+versions[1], func(t *testing.T) { testContention(t, programs[0], programs[1]) })
-		t.Run(versions[1]+" to "+versions[2], func(t *testing.T) { testContention(t, programs[1], programs[2]) })
+		t.Run(versions[0]+" to "+versions[1], func(t *testing.T) { testContention(t, 0 /* slots */, programs[0], programs[1]) })
+		t.Run(versions[1]+" to "+versions[2], func(t *testing.T) { testContention(t, 0 /* slots */, programs[1], programs[2]) })
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strconv"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -30,8 +31,12 @@ type hold struct {
 	release func() error
 }
 
-// acquire waits for the lock. The build tags "slots" and "migration" replace it.
-var acquire = func(client locker.Client, name, value string) hold {
+// acquire waits for the lock, or a slot if there are any. The build tag "migration" replaces it.
+var acquire = func(client locker.Client, name, value string, slots int) hold {
+	if slots > 0 {
+		r := client.Semaphore(name, slots).LockWait(context.Background(), value)
+		return hold{report: r, slot: strconv.Itoa(r.Slot), release: r.Unlock}
+	}
 	return hold{
 		report:  client.LockWait(context.Background(), name, value, nil),
 		release: func() error { return client.Unlock(name, nil) },
@@ -46,6 +51,11 @@ func main() {
 }
 
 func work(endpoints []string, name, value, store string) error {
+	slots, err := strconv.Atoi(os.Args[5])
+	if err != nil {
+		return err
+	}
+
 	const timeout, ttl = 10, 60 // seconds
 	client, err := locker.New(endpoints, timeout, ttl, context.Background())
 	if err != nil {
@@ -54,7 +64,7 @@ func work(endpoints []string, name, value, store string) error {
 
 	in := bufio.NewReader(os.Stdin)
 	for err == nil {
-		h := acquire(client, name, value)
+		h := acquire(client, name, value, slots)
 		if h.report.Err != nil {
 			return h.report.Err
 		}

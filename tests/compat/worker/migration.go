@@ -25,7 +25,7 @@ func init() {
 		panic(err)
 	}
 
-	acquire = func(client locker.Client, name, value string) hold {
+	acquire = func(client locker.Client, name, value string, _ int) hold {
 		old := name + "/old"
 		mutex := func(ctx context.Context, work task) error {
 			return inSession(ctx, etcd, func(ctx context.Context, session *concurrency.Session) error {

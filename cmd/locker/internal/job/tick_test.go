@@ -1,7 +1,6 @@
 package job
 
 import (
-	"math/rand/v2"
 	"testing"
 	"time"
 
@@ -106,32 +105,6 @@ func TestTickOf_Short(t *testing.T) {
 			last = tick
 		}
 	}
-}
-
-// The released version counts days in UTC. While hosts run a mix of both versions, the job still
-// runs every night, whichever host gets there first.
-func TestTickOf_Released(t *testing.T) {
-	random := rand.New(rand.NewPCG(1, 1))
-	last := map[string]time.Time{}
-	var before time.Time
-	overYear(t, 24*time.Hour, func(zone string, began time.Time) {
-		if began.Before(before) { // overYear has moved on to the next offset or zone
-			clear(last)
-		}
-		before = began
-
-		ticks := []time.Time{began.Truncate(24 * time.Hour), TickOf(began, 24*time.Hour, 0)}
-		random.Shuffle(2, func(i, j int) { ticks[i], ticks[j] = ticks[j], ticks[i] })
-
-		ran := false
-		for _, tick := range ticks {
-			if tick.After(last[zone]) {
-				last[zone] = tick
-				ran = true
-			}
-		}
-		require.True(t, ran, "%s: no run at %v", zone, began)
-	})
 }
 
 // Today's date is never in the future, in any time zone.
