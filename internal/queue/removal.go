@@ -6,7 +6,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// maxHandoffGap is how long the owner waits for the second half of a handoff, the event for the
+// maxHandoffGap is how long the agent waits for the second half of a handoff, the event for the
 // lock, before it falls back to a read.
 const maxHandoffGap = 100 * time.Millisecond
 
