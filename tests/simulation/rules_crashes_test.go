@@ -67,9 +67,18 @@ func (s *jobs) checkWarned(t *term) {
 		return // the replicas have no logger
 	}
 
+	// A warning counts toward the replica's latest term. That isn't t if a duplicate request has
+	// recreated the lock after an operator deleted it.
+	warnings := 0
+	for _, other := range s.crashes.terms {
+		if other.by == t.by && other.token >= t.token {
+			warnings += other.warnings
+		}
+	}
+
 	unfinished := t.before.Unfinished.Runs
-	if t.warnings != min(unfinished, 1) {
-		s.broken("replica %s warned %d times after %d unfinished runs", t.by, t.warnings, unfinished)
+	if warnings != min(unfinished, 1) {
+		s.broken("replica %s warned %d times after %d unfinished runs", t.by, warnings, unfinished)
 	}
 }
 
