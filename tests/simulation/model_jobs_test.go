@@ -78,6 +78,7 @@ func (s *jobs) committed(events []*mvccpb.Event, _ bool) {
 
 	for _, e := range events {
 		s.revisions[string(e.Kv.Key)] = e.Kv.ModRevision
+		s.values[string(e.Kv.Key)] = string(e.Kv.Value)
 		s.trackCountKeyLocked(e.Kv)
 	}
 
