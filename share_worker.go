@@ -76,7 +76,7 @@ func (r *replica) work(ctx context.Context, w *partitionWorker, partition int, b
 	hold, _, err := r.core.Lock(ctx, keys.Slot(r.queue(), partition), r.value, nil /* quit */, false /* fair */)
 	r.acquiring.Add(-1) // r.start has counted this request as in flight
 	err = wrap("acquire a partition of", r.name, protocol.RevealCause(err))
-	report := r.report(r.name, began, hold, err).forCallback()
+	report := r.report(r.name, began, hold, err).forCallback(ctx)
 	backoff = r.nextBackoff(ctx, partition, backoff, report.Err)
 	if report.Msg != Success {
 		r.calling.Done() // fn won't be called
