@@ -88,6 +88,7 @@ func (r *replica) work(ctx context.Context, w *partitionWorker, partition int, b
 		backoff = r.callRepeatedly(ctx, w, partition, hold, backoff)
 		return nil
 	})
+	r.noteLoss(unlockErr)
 
 	// While this worker sleeps, r.balance starts no other for the partition. A lost partition needs
 	// no such pause.
