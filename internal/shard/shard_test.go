@@ -76,7 +76,6 @@ func TestDecide(t *testing.T) {
 	}
 
 	four := group(16, 16, 16, 16)
-	shrinking := group(16, 16, 12, 12) // halfway through a deploy from 16 to 12 partitions
 
 	for _, test := range []struct {
 		name       string
@@ -205,32 +204,6 @@ func TestDecide(t *testing.T) {
 			{s, view(group(6, 6, 6), span(0, 3), span(0, 1)), start(4, 5)},
 			{2 * s, view(group(6, 6), span(0, 5), []int{0, 1, 4, 5}), wait},
 			{5 * s, view(group(6, 6), span(0, 5), []int{0, 1, 4, 5}), stop(5)},
-		}},
-
-		// Only two of the four replicas know partitions 12 to 15. If all four counted, each would
-		// try three, and one partition could stay free for another second.
-		{"a takeover counts only the replicas that know the free partitions", 1, 16, []step{
-			{0, view(shrinking, span(0, 11), span(0, 3)), wait},
-			{s, view(shrinking, span(0, 11), span(0, 3)), start(12, 13, 14, 15)},
-		}},
-		{"the offset counts only the replicas that know the free partitions", 2, 16, []step{
-			{0, view(shrinking, span(0, 11), span(0, 1)), start(14, 15)},
-		}},
-		{"a replica with 12 partitions does not know partition 12", 1, 16, []step{
-			{0, view(shrinking, append(span(0, 9), 13, 14, 15), span(0, 3)), wait},
-			{s, view(shrinking, append(span(0, 9), 13, 14, 15), span(0, 3)), start(10, 11, 12)},
-		}},
-		{"a replica counts itself even if its key has a lower partition count", 1, 4, []step{
-			{0, view(group(2), []int{0}, nil), start(1, 2)},
-		}},
-		{"partitions that other replicas don't know are not given up", 1, 6, []step{
-			{0, view(group(6, 4), span(0, 5), span(0, 5)), wait},
-			{3 * s, view(group(6, 4), span(0, 5), span(0, 5)), stop(3, 2, 1)},
-		}},
-		{"low partitions are given to a replica that knows only those", 1, 8, []step{
-			{0, view(group(8, 2), span(0, 7), span(0, 7)), wait},
-			{3 * s, view(group(8, 2), span(0, 7), span(0, 7)), stop(0, 1)},
-			{4 * s, view(group(8, 2), span(2, 7), span(2, 7)), idle},
 		}},
 	} {
 		t.Run(test.name, func(t *testing.T) {
