@@ -82,3 +82,66 @@ func TestVote_MustYield(t *testing.T) {
 		})
 	}
 }
+
+// Each case shows a replica with the count 12 some rivals that come and go, and then a majority that
+// stays.
+func TestVote_Doubt(t *testing.T) {
+	const (
+		s, m  = time.Second, time.Minute
+		ttl   = 15 * s
+		usual = 18 * s
+	)
+	type visit struct {
+		rivals      int
+		life, pause time.Duration // pause is the time until the next rivals appear
+		ahead       bool          // they were there before the replica
+	}
+
+	for what, test := range map[string]struct {
+		visits []visit
+		want   time.Duration
+	}{
+		"a minority":                {[]visit{{rivals: 1, life: m}}, usual},
+		"a majority":                {[]visit{{rivals: 2, life: 22 * s}}, 44 * s},
+		"a majority without a vote": {[]visit{{rivals: 2, life: 5 * s}}, usual},
+		"a majority of unknown age": {[]visit{{rivals: 2, life: m, ahead: true}}, usual},
+		"a majority that lasted":    {[]visit{{rivals: 2, life: usual + 3*m}}, usual},
+		"the wait has a limit":      {[]visit{{rivals: 2, life: 3 * m}}, usual + 3*m},
+		"the longest life counts":   {[]visit{{rivals: 2, life: m}, {rivals: 2, life: 22 * s}}, 2 * m},
+		"doubt ends":                {[]visit{{rivals: 2, life: m, pause: 7 * m}}, usual},
+		"a minority extends doubt": {
+			[]visit{{rivals: 2, life: m, pause: 5 * m}, {rivals: 1, life: m, pause: 5 * m}}, 2 * m,
+		},
+	} {
+		t.Run(what, func(t *testing.T) {
+			var v Vote
+			now := time.Now()
+			self := lineOf(12)[0]
+			revision := self.Revision
+			withRivals := func(n int, ahead bool) Line {
+				l := Line{self}
+				for range n {
+					revision++
+					c := keys.Count{Revision: revision, Replica: keys.Replica{Joined: revision, Partitions: 16}}
+					if ahead {
+						c.Revision -= self.Revision
+					}
+					l = append(l, c)
+				}
+				return NewLine(l)
+			}
+
+			for _, visit := range test.visits {
+				v.MustYield(now, withRivals(visit.rivals, visit.ahead), self, ttl)
+				now = now.Add(visit.life)
+				v.MustYield(now, Line{self}, self, ttl)
+				now = now.Add(visit.pause)
+			}
+
+			l := withRivals(2, false /* ahead */)
+			require.False(t, v.MustYield(now, l, self, ttl))
+			require.False(t, v.MustYield(now.Add(test.want-1), l, self, ttl))
+			require.True(t, v.MustYield(now.Add(test.want), l, self, ttl))
+		})
+	}
+}
