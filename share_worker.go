@@ -141,6 +141,9 @@ func (r *replica) callRepeatedly(
 
 // call calls fn once. It uses a separate goroutine, because fn may call runtime.Goexit.
 func (r *replica) call(ctx context.Context, partition int, hold *holds.Hold) error {
+	r.calls[partition].Add(1)
+	defer r.calls[partition].Add(-1)
+
 	var err error
 	var running sync.WaitGroup
 	running.Go(func() {
