@@ -98,8 +98,8 @@ func TestVote_MustYield(t *testing.T) {
 	}
 }
 
-// Each case shows a replica with the count 12 some rivals that come and go, and then a majority that
-// stays.
+// Each case shows a replica with the count 12 some rivals that come and go, and then a majority
+// that stays.
 func TestVote_Doubt(t *testing.T) {
 	const (
 		s, m  = time.Second, time.Minute
