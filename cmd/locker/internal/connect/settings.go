@@ -71,7 +71,7 @@ func (c *Settings) Flags() *flag.FlagSet {
 	flags.StringVar(&c.password, "password", c.password,
 		"`password` for -user; if set, the user name may contain a colon")
 	flags.BoolVar(&c.insecureTransport, "insecure-transport", c.insecureTransport,
-		"disable TLS unless -cacert, -cert or https:// is given; http:// never uses TLS (default true)")
+		"disable TLS unless -cacert, -cert or any https:// endpoint turns it on for all (default true)")
 	flags.BoolVar(&c.skipVerify, "insecure-skip-tls-verify", c.skipVerify,
 		"skip verification of server certificates")
 	flags.Var(&c.DialTimeout, "dial-timeout", "`time` to log in, if more is needed")
