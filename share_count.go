@@ -31,7 +31,6 @@ func (r *replica) count() keys.Count {
 // agreeOnCount reports whether this replica may work with its partition count. It makes the replica
 // leave if it has to yield to another count.
 func (r *replica) agreeOnCount(line shard.Line) (mayWork bool) {
-	r.line = line
 	working, standby := line.Split()
 	mayWork = slices.Contains(working, r.count())
 
@@ -79,9 +78,9 @@ func (r *replica) warnIfHoldingUp(ctx context.Context) {
 			return // no one has to wait for this replica
 		}
 
-		r.refreshLine(ctx)
+		isDue := r.isSwitchDue(ctx)
 		running := r.runningPartitions()
-		if len(running) > 0 && r.line.WaitsFor(r.count()) {
+		if isDue && len(running) > 0 {
 			r.core.Log().Warn("locker: callbacks are holding up a change of the number of partitions",
 				"name", r.name, "callbacks", len(running),
 				"running", running[:min(len(running), maxLoggedPartitions)])
@@ -90,21 +89,18 @@ func (r *replica) warnIfHoldingUp(ctx context.Context) {
 	}
 }
 
-// refreshLine reads the count keys, which a replica that has left no longer follows. If that fails,
-// as it does on a closing client, the last line remains.
-func (r *replica) refreshLine(ctx context.Context) {
-	kvs, err := r.core.List(ctx, keys.Slots(keys.SlotQueue(keys.Counts(r.prefix+r.name))))
+// isSwitchDue reports whether another count is waiting, and all replicas ahead of it have left. It
+// reads their keys, which this replica no longer follows, and reports false if that fails.
+func (r *replica) isSwitchDue(ctx context.Context) bool {
+	group := r.prefix + r.name
+	all, err := r.core.ReadSlots(ctx, keys.Counts(group), keys.Replicas(group))
 	if err != nil {
-		return
+		return false
 	}
 
-	var counts []keys.Count
-	for _, kv := range kvs {
-		if count, ok := keys.ParseCount(kv); ok {
-			counts = append(counts, count)
-		}
-	}
-	r.line = shard.NewLine(counts)
+	view, line, _ := r.view(all)
+	_, standby := line.Split()
+	return len(standby) > 0 && len(view.Replicas) == 0
 }
 
 // runningPartitions returns, in ascending order, the partitions for which fn is running.

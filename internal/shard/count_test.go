@@ -46,21 +46,6 @@ func TestLine_Split(t *testing.T) {
 	}
 }
 
-func TestLine_WaitsFor(t *testing.T) {
-	for _, test := range []struct {
-		counts []int
-		want   bool
-	}{
-		{[]int{12}, false},
-		{[]int{12, 16}, true},
-		{[]int{12, 12, 16}, false},
-		{[]int{12, 12, 16, 16}, true},
-	} {
-		l := lineOf(test.counts...)
-		require.Equal(t, test.want, l.WaitsFor(l[0]), "%v", test.counts)
-	}
-}
-
 func TestVote_MustYield(t *testing.T) {
 	const (
 		ttl         = 15 * time.Second
