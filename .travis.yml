@@ -1,7 +1,7 @@
 os: linux
 dist: jammy
 language: go
-go: 1.26.x
+go: 1.27.x
 services: docker
 git:
   depth: false # tests/compat builds earlier versions

@@ -1,13 +1,12 @@
 version: 2
 
 updates:
-  # The library requires the oldest safe versions, to avoid forcing upgrades on its users, so it gets
-  # only security updates. Run bash .ci/update on such a pull request to bring the nested modules
-  # in line.
+  # Run bash .ci/update on such a pull request to bring the nested modules in line.
   - package-ecosystem: gomod
     directory: /
     schedule: { interval: weekly }
-    open-pull-requests-limit: 0
+    groups:
+      library: { patterns: ["*"] }
 
   - package-ecosystem: gomod
     directories: [/extra/*, /examples/*]

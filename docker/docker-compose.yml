@@ -7,7 +7,7 @@
 # reach each other by service name, on the network of the Compose project that is named in .env.
 
 x-member: &member
-  image: gcr.io/etcd-development/etcd:v3.7.3
+  image: gcr.io/etcd-development/etcd:v3.7.5
   restart: unless-stopped # restart after a crash or a reboot
   healthcheck:
     # The image has no shell, so run etcdctl directly. The check is a linearizable read, which

@@ -27,7 +27,7 @@ jobs:
         steps:
           - bench busy peers
           - alerts controller packages
-          - clients newest
+          - newest
           - compat
           - command-race
           - versions
@@ -43,7 +43,7 @@ jobs:
           fetch-depth: 0 # tests/compat builds earlier versions
       - uses: actions/setup-go@v6
         with:
-          go-version: 1.26.x
+          go-version: 1.27.x
           check-latest: true
           cache: false # leaves the repository's cache quota to ci.yml
       - uses: ./.github/actions/test-tools

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/memetcd"
@@ -185,7 +186,7 @@ func (s *watchStream) respond(resp *pb.WatchResponse) {
 func (s *watchStream) RecvMsg(m any) error {
 	select {
 	case resp := <-s.responses:
-		*m.(*pb.WatchResponse) = *resp
+		proto.Merge(m.(*pb.WatchResponse), resp)
 		return nil
 	case <-s.ended:
 		return s.err

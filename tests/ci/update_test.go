@@ -26,28 +26,29 @@ type versions map[string]string
 
 // initial is a small version of this repository's layout.
 var initial = versions{
-	"go.mod":                            "v1.0.0 v3.5.7",
-	"extra/adapter/go.mod":              "v1.0.0 v3.5.7",
-	"tests/go.mod":                      "v1.2.0 v3.6.0",
-	"tests/versions/clients/etcd36.mod": "v1.1.0-rc.1 v3.6.0",
-	"tests/versions/etcd35/go.mod":      "v1.0.0 v3.5.7",
-	"tests/versions/etcd357/go.mod":     "v1.0.0 v3.5.7",
+	"go.mod":                        "v1.0.0 v3.5.7",
+	"extra/adapter/go.mod":          "v1.0.0 v3.5.7",
+	"tests/go.mod":                  "v1.2.0 v3.6.0",
+	"tests/peers/go.mod":            "v1.1.0-rc.1 v3.6.0",
+	"tests/versions/etcd35/go.mod":  "v1.0.0 v3.5.7",
+	"tests/versions/etcd357/go.mod": "v1.0.0 v3.5.7",
 }
 
 func TestUpdate(t *testing.T) {
 	r := newRepository(t)
 	r.update(0, "raising", dependency+"@v1.1.0", server+"@v3.5.8")
 	require.Equal(t, versions{
-		"go.mod":                            "v1.1.0 v3.5.8",
-		"extra/adapter/go.mod":              "v1.1.0 v3.5.8",
-		"tests/go.mod":                      "v1.2.0 v3.6.0", // never lowered
-		"tests/versions/clients/etcd36.mod": "v1.1.0 v3.6.0",
-		"tests/versions/etcd35/go.mod":      "v1.0.0 v3.5.8", // only the server changes
-		"tests/versions/etcd357/go.mod":     "v1.0.0 v3.5.7",
+		"go.mod":                        "v1.1.0 v3.5.8",
+		"extra/adapter/go.mod":          "v1.1.0 v3.5.8",
+		"tests/go.mod":                  "v1.2.0 v3.6.0", // never lowered
+		"tests/peers/go.mod":            "v1.1.0 v3.6.0",
+		"tests/versions/etcd35/go.mod":  "v1.0.0 v3.5.8", // only the server changes
+		"tests/versions/etcd357/go.mod": "v1.0.0 v3.5.7",
 	}, r.versions())
 
-	r.update(0, "go.mod: keeping "+server+" at v3.5.8", server+"@latest")
-	require.Equal(t, "v1.1.0 v3.5.8", r.versions()["go.mod"])
+	r.update(0, "etcd35/go.mod: keeping "+server+" at v3.5.8", server+"@latest")
+	require.Equal(t, "v1.0.0 v3.5.8", r.versions()["tests/versions/etcd35/go.mod"])
+	require.Equal(t, "v1.1.0 v3.6.1", r.versions()["go.mod"])
 	require.Equal(t, "v1.2.0 v3.6.1", r.versions()["tests/go.mod"])
 }
 
@@ -110,15 +111,11 @@ func (r repository) writeModule(file, required string) {
 	_, err := fmt.Sscan(required, &dependencyVersion, &serverVersion)
 	require.NoError(r.t, err)
 
-	// A file that isn't named go.mod is an alternative for the root module, and has no source.
-	name := "example.com/root"
-	if path.Base(file) == "go.mod" {
-		name = path.Join(name, path.Dir(file))
-		imports := fmt.Sprintf("package p; import (_ %q; _ %q)", dependency, server)
-		write(r.t, r.dir, path.Dir(file)+"/p.go", imports)
-	}
+	name := path.Join("example.com/root", path.Dir(file))
+	imports := fmt.Sprintf("package p; import (_ %q; _ %q)", dependency, server)
+	write(r.t, r.dir, path.Dir(file)+"/p.go", imports)
 
-	text := fmt.Sprintf("module %s\ngo 1.26.0\n", name)
+	text := fmt.Sprintf("module %s\ngo 1.27.0\n", name)
 	text += fmt.Sprintf("require %s %s\n", dependency, dependencyVersion)
 	text += fmt.Sprintf("require %s %s\n", server, serverVersion)
 	if file == "extra/adapter/go.mod" {

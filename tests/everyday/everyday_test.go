@@ -9,11 +9,6 @@
 // call with testdata/costs.txt. The tests in load_test.go, startup_test.go and dns_test.go add the
 // situations that need a crowd of clients, or a measurement.
 //
-// The tests module uses the latest etcd client, which ignores grpc.WithBlock. To test with the
-// oldest supported client, which honors it, compile the same files in the root module:
-//
-//	go test ./tests/everyday/*.go -run TestVirtual
-//
 // With -overlay "$(go run -C tests ./replay)", as in CI, a cell of TestVirtual has the same history
 // in every run with the same -seed. TestReplay checks that.
 package everyday

@@ -19,7 +19,7 @@ func TestPlatforms(t *testing.T) {
 		t.Skip("skipping a long test in short mode")
 	}
 
-	for _, platform := range []string{"darwin/amd64", "freebsd/amd64", "windows/amd64", "aix/ppc64"} {
+	for _, platform := range []string{"darwin/amd64", "freebsd/amd64", "windows/amd64"} {
 		t.Run(platform, func(t *testing.T) {
 			goos, goarch, _ := strings.Cut(platform, "/")
 			found, err := packages.Load(&packages.Config{

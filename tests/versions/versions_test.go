@@ -1,5 +1,5 @@
-// Package versions tests locker against etcd 3.4, 3.5, 3.6 and 3.7. It checks the guarantees on
-// each server version, the API with each client version, and a rolling upgrade through them all.
+// Package versions tests locker against etcd 3.4, 3.5, 3.6 and 3.7. It checks the API and the
+// guarantees on each server version, and a rolling upgrade through them all.
 //
 // The servers are built from their Go modules. If etcd is installed on the machine, it is tested
 // too. Run with -v to see the exact versions.
@@ -102,29 +102,17 @@ func startCluster(t *testing.T, members int, s server) *etcdtest.Cluster {
 	return cluster
 }
 
-// clients lists the etcd client versions to test, each with the build flag that selects it: the
-// version that the library's go.mod requires, and every later one.
-var clients = []struct{ release, flags string }{
-	{"3.5", "-modfile=go.mod"},
-	{"3.6", "-modfile=tests/versions/clients/etcd36.mod"},
-	{"3.7", "-modfile=tests/versions/clients/etcd37.mod"},
-}
-
-// TestTour and the examples pass with every combination of etcd client and server.
+// TestTour and the examples pass with every server version.
 func TestClients(t *testing.T) {
-	all := servers(t)
-	for _, client := range clients {
-		tests := filepath.Join(t.TempDir(), "locker.test")
-		output(t, filepath.Join("..", ".."), "go", "test", client.flags, "-c", "-o", tests, ".")
+	tests := filepath.Join(t.TempDir(), "locker.test")
+	output(t, filepath.Join("..", ".."), "go", "test", "-c", "-o", tests, ".")
 
-		for _, s := range all {
-			for _, members := range []int{1, 3} {
-				name := fmt.Sprintf("client %s, etcd %s, members: %d", client.release, s.version, members)
-				t.Run(name, func(t *testing.T) {
-					cluster := startCluster(t, members, s)
-					runTests(t, tests, s, cluster, "-test.run=^(TestTour|Example)")
-				})
-			}
+	for _, s := range servers(t) {
+		for _, members := range []int{1, 3} {
+			t.Run(fmt.Sprintf("etcd %s, members: %d", s.version, members), func(t *testing.T) {
+				cluster := startCluster(t, members, s)
+				runTests(t, tests, s, cluster, "-test.run=^(TestTour|Example)")
+			})
 		}
 	}
 }

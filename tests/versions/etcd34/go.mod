@@ -1,6 +1,6 @@
 module github.com/PumpkinSeed/locker/tests/versions/etcd34
 
-go 1.26.0
+go 1.27.0
 
 tool go.etcd.io/etcd
 
