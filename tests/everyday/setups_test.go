@@ -42,7 +42,6 @@ type setup struct {
 	name  string
 	auth  auth
 	plain bool // the service passes its own etcd client, created without locker.Config
-	block bool // that client dials with grpc.WithBlock
 }
 
 var setups = []setup{
@@ -50,7 +49,6 @@ var setups = []setup{
 	{name: "NewFromConfig+password", auth: password},
 	{name: "NewFromClient", plain: true, auth: anonymous},
 	{name: "NewFromClient+password", plain: true, auth: password},
-	{name: "NewFromClient+block+password", plain: true, block: true, auth: password},
 	{name: "NewFromConfig+certificate", auth: certificate},
 	{name: "NewFromClient+certificate", plain: true, auth: certificate},
 }
@@ -114,10 +112,6 @@ func (s setup) connectPlain(w *world, config clientv3.Config) (*clientv3.Client,
 	config.TLS = w.identity.tls
 	config.Logger = clientv3.NewCtxClient(context.Background()).GetLogger() // discards everything
 	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dialAddress)}
-	if s.block {
-		//lint:ignore SA1019 many services still use it
-		config.DialOptions = append(config.DialOptions, grpc.WithBlock())
-	}
 
 	cli, err := clientv3.New(config)
 	if err != nil {

@@ -128,11 +128,6 @@ func TestPasswordInEndpoint_Start(t *testing.T) {
 			config.RejectOldCluster = true
 			return locker.NewFromConfig(t.Context(), config, shortTTL, opts...)
 		},
-		"RejectOldCluster with WithBlock": func(t *testing.T, config clientv3.Config, opts ...locker.Option) (locker.Client, error) {
-			config.RejectOldCluster = true
-			config.DialOptions = []grpc.DialOption{grpc.WithBlock()} //lint:ignore SA1019 programs use it
-			return locker.NewFromConfig(t.Context(), config, shortTTL, opts...)
-		},
 		"a login": func(t *testing.T, config clientv3.Config, opts ...locker.Option) (locker.Client, error) {
 			etcd := clientFor(t, config, config.Endpoints)
 			etcd.Username, etcd.Password = "shop", "wrong"

@@ -4,11 +4,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
-var (
-	WithoutBlock = withoutBlock
-	CanceledDial = canceledDial
-)
-
 func ConfigOf[Client any](etcd *Client) *clientv3.Config { return configOf(etcd) }
 
 // FromOpaqueClient is [FromClient] for a version of clientv3 that hides its configuration.

@@ -9,7 +9,6 @@ import (
 	"log/slog"
 	"net"
 	"reflect"
-	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -142,7 +141,7 @@ func TestConfig_EveryFieldIsConsidered(t *testing.T) {
 	considered := map[string]string{
 		"Endpoints":             "one for each connection",
 		"AutoSyncInterval":      "request.Conn does it, or follows the program's etcd client",
-		"DialTimeout":           "limits the first login, and the wait for WithBlock",
+		"DialTimeout":           "limits the first login",
 		"DialKeepAliveTime":     "passed on",
 		"DialKeepAliveTimeout":  "passed on",
 		"PermitWithoutStream":   "turned off",
@@ -153,7 +152,7 @@ func TestConfig_EveryFieldIsConsidered(t *testing.T) {
 		"Password":              "login.Session logs in",
 		"Token":                 "passed on, or shared with the program's etcd client",
 		"RejectOldCluster":      "checked once, by clientv3",
-		"DialOptions":           "passed on, except for WithBlock",
+		"DialOptions":           "passed on",
 		"Context":               "becomes Source.Ctx; the connections outlive it, to release the locks",
 		"Logger":                "passed on",
 		"LogConfig":             "built once for all connections",
@@ -250,37 +249,6 @@ func TestFromClient_ForgetsAClosedClient(t *testing.T) {
 		synctest.Wait()
 		require.False(t, dial.HasLogin(etcd))
 	})
-}
-
-func TestWithoutBlock(t *testing.T) {
-	agent := grpc.WithUserAgent("test")
-	invalid := grpc.WithDefaultServiceConfig("{")
-	//lint:ignore SA1019 programs use them
-	block, returnError := grpc.WithBlock(), grpc.WithReturnConnectionError()
-
-	for what, c := range map[string]struct{ options, want []grpc.DialOption }{
-		"no options":            {},
-		"none blocks":           {[]grpc.DialOption{agent}, []grpc.DialOption{agent}},
-		"WithBlock":             {[]grpc.DialOption{block, agent}, []grpc.DialOption{agent}},
-		"one implies WithBlock": {[]grpc.DialOption{agent, returnError}, []grpc.DialOption{agent}},
-		"an invalid option":     {[]grpc.DialOption{invalid}, []grpc.DialOption{invalid}},
-		"all of them":           {[]grpc.DialOption{block, agent, returnError, invalid}, []grpc.DialOption{agent, invalid}},
-	} {
-		before := slices.Clone(c.options)
-		rest, found := dial.WithoutBlock(c.options, dial.CanceledDial)
-
-		require.True(t, slices.Equal(c.want, rest), what)
-		require.Equal(t, len(c.want) < len(c.options), found, what)
-		require.True(t, slices.Equal(before, c.options), "%s: the caller's options were modified", what)
-	}
-}
-
-func TestWithoutBlock_EveryCanceledDialFails(t *testing.T) {
-	options := []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(nil))}
-
-	rest, found := dial.WithoutBlock(options, func(...grpc.DialOption) error { return context.Canceled })
-	require.True(t, slices.Equal(options, rest))
-	require.False(t, found)
 }
 
 // clientv3 decides by the first endpoint whether all of its connections use TLS. A connection to a

@@ -113,12 +113,6 @@ func (c *loginCluster) config(endpoints ...string) clientv3.Config {
 	return request.RootConfig(c.t, endpoints, c.servers.DialOption())
 }
 
-// blocking returns the configuration with grpc.WithBlock.
-func blocking(config clientv3.Config) clientv3.Config {
-	config.DialOptions = append(config.DialOptions, grpc.WithBlock()) //lint:ignore SA1019 programs use it
-	return config
-}
-
 // intercepted returns the configuration with one more interceptor.
 func intercepted(config clientv3.Config, handle func(request.RPC) error) clientv3.Config {
 	config.DialOptions = append(slices.Clip(config.DialOptions), request.Intercept(handle))
@@ -150,20 +144,15 @@ type way func(context.Context, clientv3.Config) (locker.Client, *clientv3.Client
 
 // eachWay runs a test in virtual time for each way to create a client.
 func eachWay(t *testing.T, test func(*testing.T, *loginCluster, way)) {
-	for name, setup := range map[string]struct{ fromClient, withBlock, lockerConfig bool }{
+	for name, setup := range map[string]struct{ fromClient, lockerConfig bool }{
 		"NewFromConfig":                {},
-		"NewFromConfig, WithBlock":     {withBlock: true},
 		"NewFromClient":                {fromClient: true},
-		"NewFromClient, WithBlock":     {fromClient: true, withBlock: true},
 		"NewFromClient, locker.Config": {fromClient: true, lockerConfig: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cluster := newLoginCluster(t, all...)
 				create := func(ctx context.Context, config clientv3.Config) (locker.Client, *clientv3.Client) {
-					if setup.withBlock {
-						config = blocking(config)
-					}
 					if setup.lockerConfig {
 						config.DialTimeout = timeout
 						config.DialOptions = append(locker.Config(all, timeout).DialOptions, config.DialOptions...)

@@ -187,7 +187,7 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 			return resp.Token
 		}
 
-		config := blocking(cluster.config(all...))
+		config := cluster.config(all...)
 		config.Username, config.Password = "", ""
 		setJWT(t, &config, issue())
 		c, etcd := cluster.fromClient(context.Background(), config)
