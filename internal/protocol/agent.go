@@ -301,7 +301,7 @@ func (c *Client) removeEntry(
 ) ([]*mvccpb.KeyValue, error) {
 	for {
 		r := c.etcd.Commit(limit, &pb.TxnRequest{
-			Compare: []*pb.Compare{keys.Unchanged(key, keys.OrZero(entry).ModRevision)},
+			Compare: []*pb.Compare{keys.Unchanged(key, entry.GetModRevision())},
 			Success: []*pb.RequestOp{read, keys.Delete(key)},
 			Failure: []*pb.RequestOp{read, keys.Get(key)},
 		})

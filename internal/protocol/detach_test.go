@@ -226,7 +226,7 @@ func TestRelease_HandoffFails(t *testing.T) {
 				handoff.pass()
 
 				require.ErrorIs(t, <-result, test.err)
-				require.Equal(t, test.value, string(keys.OrZero(etcd.get("lock")).Value))
+				require.Equal(t, test.value, string(etcd.get("lock").GetValue()))
 			})
 		})
 	}

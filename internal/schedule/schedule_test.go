@@ -34,7 +34,7 @@ func (s *store) write(u keys.Update) {
 	for _, op := range u.Puts("job", keys.RecordKeys) {
 		put := op.GetRequestPut()
 		key := string(put.Key)
-		created := cmp.Or(keys.OrZero(s.kvs[key]).CreateRevision, s.revision)
+		created := cmp.Or(s.kvs[key].GetCreateRevision(), s.revision)
 		s.kvs[key] = &mvccpb.KeyValue{Value: put.Value, CreateRevision: created, ModRevision: s.revision}
 	}
 }
@@ -45,7 +45,7 @@ func (s *store) read() (record keys.Record, revision int64) {
 		record, _ = keys.ParseRecord(tick, s.kvs[keys.Run("job")], s.kvs[keys.Status("job")])
 		s.record = &record
 	}
-	return *s.record, keys.OrZero(tick).ModRevision
+	return *s.record, tick.GetModRevision()
 }
 
 // decide returns a replica's decision. Unless the replica is just waiting, it rereads the record

@@ -198,11 +198,11 @@ func (h *hold) mayFailByTokenLocked(c *client, err error) bool {
 //
 // Guarantee: a client detaches only a lock that it holds, and the lock is never free in between.
 func (h *history) checkDetachLocked(kv *mvccpb.KeyValue) {
-	before := keys.OrZero(h.keys[string(kv.Key)])
+	before := h.keys[string(kv.Key)]
 	owner := h.owners[kv.Lease]
 
-	wasAttached := !keys.IsDetached(before.Lease)
-	sameHolder := h.owners[before.Lease] == owner && string(before.Value) == string(kv.Value)
+	wasAttached := !keys.IsDetached(before.GetLease())
+	sameHolder := h.owners[before.GetLease()] == owner && string(before.GetValue()) == string(kv.Value)
 	if !wasAttached || !sameHolder {
 		h.broken("client %s detached a lock that it did not hold, at revision %d", owner, kv.ModRevision)
 	}
@@ -227,8 +227,8 @@ func (h *history) sharesTokenLocked(kv *mvccpb.KeyValue) bool {
 //
 // Guarantee: the client releases the lock, within [maxUndo] once the faults are over.
 func (h *history) checkUndoneLocked() {
-	kv := keys.OrZero(h.keys[lock])
-	if !keys.IsDetached(kv.Lease) || h.wasRestoredLocked() {
+	kv := h.keys[lock]
+	if !keys.IsDetached(kv.GetLease()) || h.wasRestoredLocked() {
 		return
 	}
 

@@ -221,7 +221,7 @@ func (h *history) restored(kvs []*mvccpb.KeyValue) {
 	h.hiddenFrom = h.revision
 	for _, kv := range kvs {
 		key := string(kv.Key)
-		broughtBack := keys.OrZero(before[key]).ModRevision != kv.ModRevision
+		broughtBack := before[key].GetModRevision() != kv.ModRevision
 		if owner, ok := h.owners[kv.Lease]; ok && broughtBack {
 			h.hiddenFrom = min(h.hiddenFrom, h.clients[clientIndex(owner)].seen)
 		}

@@ -26,17 +26,6 @@ func TestBundleOf_StoredDifferently(t *testing.T) {
 	require.Same(t, authToken, bundleOf(&client{authTokenBundle: &pointerBundle{authToken}}))
 }
 
-func TestJWTOf_StoredDifferently(t *testing.T) {
-	type jwt string
-	type client struct{ Token string }
-	require.Empty(t, *jwtOf(&struct{ Token func() string }{}))
-	require.Empty(t, *jwtOf(&struct{ Token jwt }{}))
-	require.Empty(t, *jwtOf(&struct{ *client }{client: nil}))
-
-	etcd := new(client)
-	require.Same(t, &etcd.Token, jwtOf(etcd))
-}
-
 // NamespaceOf returns either the whole prefix or an error.
 func TestNamespaceOf_StoredDifferently(t *testing.T) {
 	type (

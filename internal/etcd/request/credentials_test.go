@@ -3,7 +3,6 @@ package request_test
 import (
 	"context"
 	"fmt"
-	"reflect"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -109,16 +108,6 @@ func TestClient_RecycledConnections(t *testing.T) {
 	})
 }
 
-// setJWT sets the Token field of a configuration or an etcd client, or skips the test if this
-// version of clientv3 has none.
-func setJWT[T clientv3.Client | clientv3.Config](t *testing.T, owner *T, jwt string) {
-	field := reflect.ValueOf(owner).Elem().FieldByName("Token")
-	if !field.IsValid() {
-		t.Skip("clientv3 accepts a JWT only since 3.7")
-	}
-	field.SetString(jwt)
-}
-
 // The client retries whatever clientv3 retries. To both, a client that etcd knows by its
 // certificate is simply one without a password.
 func TestClient_RetriesLikeClientv3(t *testing.T) {
@@ -151,7 +140,7 @@ func TestClient_RetriesLikeClientv3(t *testing.T) {
 					config.Username, config.Password = "", ""
 				}
 				if credential == "JWT" {
-					setJWT(t, &config, "jwt")
+					config.Token = "jwt"
 				}
 
 				etcd, err := clientv3.New(config)
@@ -189,14 +178,14 @@ func TestNewFromClient_ReplacedJWT(t *testing.T) {
 
 		config := cluster.config(all...)
 		config.Username, config.Password = "", ""
-		setJWT(t, &config, issue())
+		config.Token = issue()
 		c, etcd := cluster.fromClient(context.Background(), config)
 		survives := hold(t, c)
 		survives()
 
 		synctest.Wait()
 		cluster.ExpireTokens()
-		setJWT(t, etcd, issue())
+		etcd.Token = issue()
 		work(c) // orders that assignment before the client's next stream
 
 		survives()

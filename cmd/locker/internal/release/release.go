@@ -320,8 +320,8 @@ func changeIfUnmodified(c *connect.Conn, h state.Holder, ops ...*pb.RequestOp) e
 	// The key has changed, but an earlier attempt of the same request may have changed it.
 	var alreadyApplied bool
 	if put := ops[0].GetRequestPut(); put != nil {
-		current := keys.OrZero(keys.At(result.Value, 0))
-		alreadyApplied = current.Lease == put.Lease // only this release uses the temporary lease
+		current := keys.At(result.Value, 0)
+		alreadyApplied = current.GetLease() == put.Lease // only this release uses the temporary lease
 	} else {
 		// A deletion leaves no trace, so assume that an attempt without a response was applied. The
 		// holder is gone either way.

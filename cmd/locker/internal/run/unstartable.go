@@ -57,7 +57,7 @@ func recordUnstartable(c *connect.Conn, o Options) error {
 	// The lock's holder may record a success at any time, which this write must not replace.
 	var unchanged []*pb.Compare
 	for _, key := range keys.OfJob(name) {
-		revision := keys.OrZero(stored.KVs[key]).ModRevision // 0 requires the key to stay absent
+		revision := stored.KVs[key].GetModRevision() // 0 requires the key to stay absent
 		unchanged = append(unchanged, keys.Unchanged(key, revision))
 	}
 
