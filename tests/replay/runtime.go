@@ -32,6 +32,9 @@ import "runtime"
 func init() { seedNextBubble = runtime.ReplayNextBubble }
 `
 
+// fastHash puts the rule of replayHash in front of a fast path's choice of a hash function.
+const fastHash = "\tif byAddress(typ, m.seed) {\n\t\thash = 0\n\t} else$0"
+
 // An edit replaces every occurrence of some text in the files of the standard library that match a
 // pattern. In the replacement, $0 stands for the original text.
 type edit struct{ files, text, replacement string }
@@ -65,10 +68,15 @@ var edits = []edit{
 	{"crypto/rand/rand.go", "func Read(b []byte) (n int, err error) {\n", "$0\tif replayRead(b) {\n\t\treturn len(b), nil\n\t}\n"},
 
 	// The order of a map, which depends on the process's hash keys, the map's seed, and addresses.
-	{"runtime/alg.go", "bootstrapRand()", "replayMix(uint64(i) + 1)"},
+	{"internal/runtime/maps/runtime_alg.go", "bootstrapRand()", "uint64(i+1) * 0x9e3779b97f4a7c15"},
 	{"runtime/rand.go", "func rand() uint64 {\n", "$0\tif replayOn() {\n\t\treturn replayMapSeed()\n\t}\n"},
 	{"internal/runtime/maps/*.go", "typ.Hasher(", "replayHash(typ, "},
 	{"internal/runtime/maps/table.go", "func (t *table) split(typ *abi.MapType, m *Map) {\n", "$0\treplayCheckSplit(typ, m)\n"},
+
+	// The fast paths for word-sized keys don't call the hasher. They must agree with replayHash, or
+	// a map with pointers as keys loses entries.
+	{"internal/runtime/maps/runtime_fast32.go", "\tif memHashAESImplemented && ", fastHash},
+	{"internal/runtime/maps/runtime_fast64.go", "\tif memHashAESImplemented && ", fastHash},
 }
 
 // patchRuntime returns an overlay for the standard library in the directory src, and for the

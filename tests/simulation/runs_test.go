@@ -178,6 +178,39 @@ func TestReplay(t *testing.T) {
 	}
 }
 
+// The overlay changes how maps hash their keys, and the runtime has separate code for several types
+// of key. A map loses entries if that code disagrees with the code that makes it grow.
+func TestReplay_Maps(t *testing.T) {
+	replayed(t, func(t *testing.T) {
+		testMap(t, func(i int) *int { return &i })
+		testMap(t, func(int) chan int { return make(chan int) })
+		testMap(t, func(i int) error { return fmt.Errorf("%d", i) })
+		testMap(t, func(i int) int32 { return int32(i) })
+		testMap(t, func(i int) int64 { return int64(i) })
+		testMap(t, func(i int) string { return fmt.Sprint(i) })
+	})
+}
+
+// testMap fills a map with new keys, and then finds and deletes each of them.
+func testMap[K comparable](t *testing.T, newKey func(int) K) {
+	m := map[K]bool{}
+	keys := make([]K, 100)
+	for i := range keys {
+		keys[i] = newKey(i)
+		m[keys[i]] = true
+	}
+
+	found := 0
+	for _, key := range keys {
+		if m[key] {
+			found++
+		}
+		delete(m, key)
+	}
+	assert.Equal(t, len(keys), found, "entries found in a %T", m)
+	assert.Zero(t, len(m), "entries left in a %T", m)
+}
+
 // inNewProcess repeats the run in a new process that collects garbage often. It returns the output,
 // which includes the history.
 func (r run) inNewProcess(t *testing.T) string {
