@@ -8,9 +8,9 @@
 // on any machine with the same architecture and Go release. The overlay changes nothing on disk,
 // and doesn't affect the scheduling of other tests.
 //
-// If the patches don't fit the installed Go release, replay says so and leaves them out. The tests
-// then run as they do without an overlay. That includes a toolchain in the module cache, whose
-// files the go command refuses to replace.
+// If the patches don't fit the installed Go release, replay fails, and so does the go command that
+// gets its output. That includes a toolchain in the module cache, whose files the go command
+// refuses to replace. The tests still run without -overlay.
 //
 // With -delays, the overlay also makes the library's goroutines pause at random, as they might on a
 // busy machine; see delays.go. That works with tests/explore too.
@@ -39,19 +39,22 @@ func main() {
 	delays := flag.Bool("delays", false, "make the library's goroutines pause at random")
 	flag.Parse()
 
-	goroot, err := goCommand("env", "GOROOT")
+	path, err := generate(*delays)
 	if err != nil {
-		log.Fatal(err)
-	}
-	path, err := generate(goroot, *delays)
-	if err != nil {
+		// The shell ignores the exit status of "$(...)" in an argument, and the go command ignores
+		// an empty -overlay flag, so name a file that doesn't exist.
+		fmt.Println("replay-failed")
 		log.Fatal(err)
 	}
 	fmt.Println(path)
 }
 
-// generate writes the overlay for the Go installation in goroot, and returns its path.
-func generate(goroot string, delays bool) (path string, err error) {
+// generate writes the overlay for the installed Go release, and returns its path.
+func generate(delays bool) (path string, err error) {
+	goroot, err := goCommand("env", "GOROOT")
+	if err != nil {
+		return "", err
+	}
 	root, err := filepath.Abs("..") // go run -C tests runs this command in the tests directory
 	if err != nil {
 		return "", err
@@ -62,9 +65,7 @@ func generate(goroot string, delays bool) (path string, err error) {
 		err = files.compile()
 	}
 	if err != nil {
-		log.Printf("WARNING: the patches don't fit the Go release in %s, so the tests will run without them, "+
-			"and a failed seed may not fail again: %v", goroot, err)
-		files = overlay{}
+		return "", fmt.Errorf("the patches don't fit the Go release in %s; port them, or omit -overlay: %w", goroot, err)
 	}
 
 	if delays {

@@ -1,31 +1,27 @@
 package main
 
 import (
-	"log"
 	"os"
+	"os/exec"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 )
 
-// For a Go release that the patches don't fit, the overlay is empty and a warning names the file.
-func TestGenerate_OtherRelease(t *testing.T) {
-	goroot := t.TempDir()
-	dir := filepath.Join(goroot, "src", "runtime")
-	require.NoError(t, os.MkdirAll(dir, 0o700))
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "synctest.go"), []byte("package runtime\n"), 0o600))
+// If the patches don't fit the Go release, a command that asks for the overlay fails instead of
+// running without it, and the error names the file.
+func TestOtherRelease(t *testing.T) {
+	dir := t.TempDir()
+	replay := filepath.Join(dir, "replay")
+	out, err := exec.CommandContext(t.Context(), "go", "build", "-o", replay).CombinedOutput()
+	require.NoError(t, err, "%s", out)
 
-	var warning strings.Builder
-	log.SetOutput(&warning)
-	defer log.SetOutput(os.Stderr)
+	// replay gets a go command whose GOROOT has no source files.
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "go"), []byte("#!/bin/sh\necho $PATH\n"), 0o700))
+	script := `go list -overlay "$(PATH=$1 replay)" fmt`
+	out, err = exec.CommandContext(t.Context(), "sh", "-c", script, "sh", dir).CombinedOutput()
 
-	path, err := generate(goroot, false /* delays */)
-	require.NoError(t, err)
-
-	written, err := os.ReadFile(path)
-	require.NoError(t, err)
-	require.JSONEq(t, `{"Replace": {}}`, string(written))
-	require.Regexp(t, "WARNING: .* runtime/synctest.go doesn't contain", warning.String())
+	require.Error(t, err, "%s", out)
+	require.Regexp(t, "the patches don't fit .* runtime/synctest.go doesn't contain", string(out))
 }
