@@ -26,24 +26,16 @@ var ErrRefused = errors.New("connection refused")
 // A Network is a set of in-memory listeners with arbitrary addresses. It is safe for concurrent
 // use.
 type Network struct {
-	// dialing lets one goroutine dial at a time. bufconn creates timers that are already due, and Go
-	// 1.26's race detector can crash if two goroutines in a bubble do that simultaneously.
-	dialing chan struct{}
-
 	mu        sync.Mutex // guards listeners
 	listeners map[string]*bufconn.Listener
 }
 
 // New returns a network without listeners. Call it inside the bubble that uses the network.
 func New() *Network {
-	return &Network{
-		dialing:   make(chan struct{}, 1),
-		listeners: map[string]*bufconn.Listener{},
-	}
+	return &Network{listeners: map[string]*bufconn.Listener{}}
 }
 
-// Listen returns a listener for the address, which replaces any earlier one. The caller must accept
-// its connections or close it, because a pending dial delays all others.
+// Listen returns a listener for the address, which replaces any earlier one.
 func (n *Network) Listen(address string) net.Listener {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -60,14 +52,7 @@ func (n *Network) Dial(ctx context.Context, address string) (net.Conn, error) {
 		return nil, ErrRefused
 	}
 
-	select {
-	case n.dialing <- struct{}{}:
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
 	conn, err := listener.DialContext(ctx)
-	<-n.dialing
-
 	if err != nil && ctx.Err() == nil {
 		return nil, ErrRefused // the listener is closed
 	}

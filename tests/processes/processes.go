@@ -49,9 +49,8 @@ func command(t *testing.T, shard, shards int) *exec.Cmd {
 		fmt.Sprintf("-part=%d/%d", shard, shards),
 	)
 
-	// Most goroutines are short-lived, so larger initial stacks save a third of the time. A test
-	// can put its seed in a goroutine label, for the traceback of a crash.
-	defaults := []string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1,tracebacklabels=1"}
+	// Most goroutines are short-lived, so larger initial stacks save a third of the time.
+	defaults := []string{"GOMAXPROCS=1", "GOGC=400", "GODEBUG=adaptivestackstart=1"}
 	cmd.Env = append(defaults, os.Environ()...)
 	return cmd
 }
