@@ -54,7 +54,7 @@ func get(c *connect.Conn, name string, asJSON bool) error {
 
 	value, getErr := c.Locks.Get(name)
 	if getErr == nil {
-		return printValue(name, state.Holder{Holder: keys.Holder{Value: value}}, asJSON)
+		return printValue(name, state.Holder{Value: value}, asJSON)
 	}
 	if !errors.As(getErr, new(locker.LockNotFound)) {
 		return getErr

@@ -112,7 +112,7 @@ func TestList_Unfinished(t *testing.T) {
 	began := time.Date(2026, 1, 31, 2, 0, 0, 0, time.Local)
 	after := func(runs int) string {
 		unfinished := keys.Unfinished{Runs: runs, Tick: began, Began: began}
-		jobs := []job.Job{{Name: "db", Record: keys.Record{Unfinished: unfinished}}}
+		jobs := []job.Job{{Name: "db", Unfinished: unfinished}}
 
 		var out strings.Builder
 		require.NoError(t, listClients(&out, nil, jobs))

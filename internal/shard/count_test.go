@@ -122,7 +122,7 @@ func TestVote_Doubt(t *testing.T) {
 				l := Line{self}
 				for range n {
 					revision++
-					c := keys.Count{Revision: revision, Replica: keys.Replica{Joined: revision, Partitions: 16}}
+					c := keys.Count{Revision: revision, Joined: revision, Partitions: 16}
 					if ahead {
 						c.Revision -= self.Revision
 					}

@@ -105,7 +105,7 @@ func (c *cluster) setIsolated(members []*member, isolated bool) error {
 // parse returns the members for a list of indexes such as "0,2".
 func (c *cluster) parse(list string) ([]*member, error) {
 	var members []*member
-	for _, s := range strings.Split(list, ",") {
+	for s := range strings.SplitSeq(list, ",") {
 		i, err := strconv.Atoi(s)
 		if err != nil || i < 0 || i >= len(c.members) {
 			return nil, fmt.Errorf("no member %q among %d", s, len(c.members))

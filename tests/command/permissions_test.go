@@ -58,7 +58,7 @@ func TestPermissions(t *testing.T) {
 		must(etcd.UserAdd(ctx, c.args, "secret"))
 		must(etcd.RoleAdd(ctx, c.args))
 		must(etcd.UserGrantRole(ctx, c.args, c.args))
-		for _, key := range strings.Fields(c.keys) {
+		for key := range strings.FieldsSeq(c.keys) {
 			end := ""
 			key, isPrefix := strings.CutSuffix(key, "*")
 			if isPrefix {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"log/slog"
+	"slices"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -36,9 +37,9 @@ type term struct {
 
 // lastTerm returns the latest term that matches, or nil.
 func (c *crashes) lastTerm(matches func(*term) bool) *term {
-	for i := len(c.terms) - 1; i >= 0; i-- {
-		if matches(c.terms[i]) {
-			return c.terms[i]
+	for _, term := range slices.Backward(c.terms) {
+		if matches(term) {
+			return term
 		}
 	}
 	return nil

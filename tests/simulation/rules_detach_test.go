@@ -215,7 +215,7 @@ func TestCheckMove_Janitor(t *testing.T) {
 			s.cluster = memetcd.New(memetcd.Config{Members: members, Committed: s.committed})
 			s.net = simnet.New(s.cluster, 1)
 			s.net.Granted = s.granted
-			c := &client{name: "c", traits: traits{latency: latency}}
+			c := &client{name: "c", latency: latency}
 			require.True(t, s.connect(c))
 			defer func() {
 				c.Close()

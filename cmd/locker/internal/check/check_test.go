@@ -246,7 +246,7 @@ func TestMetrics(t *testing.T) {
 		{Name: "db", Record: ended(day.Add(151 * time.Minute))},
 		{Name: "a\"b\n"},
 		{Name: "number", Record: tickOnly(time.Unix(0, 52))},
-		{Name: "started", Record: keys.Record{Tick: day}},
+		{Name: "started", Tick: day},
 		{Name: "wrong clock", Record: ended(now.AddDate(1, 0, 0))},
 	}
 

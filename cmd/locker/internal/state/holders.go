@@ -60,7 +60,7 @@ func (h Holder) Label() string {
 
 // Waiter converts one of the lock's waiters to a Holder that has only a value and a mode.
 func (h Holder) Waiter(w keys.Waiter) Holder {
-	client := Holder{Holder: keys.Holder{Value: w.Value}}
+	client := Holder{Value: w.Value}
 	if h.RWLock != "" {
 		client.Mode, client.Value = ModeOf(w.Value)
 	}

@@ -173,7 +173,7 @@ func TestWithExpiry_Outage(t *testing.T) {
 		links[observer].Freeze(time.Minute)
 		began := time.Now()
 		note := func(lease int64) string {
-			h := Holder{Holder: keys.Holder{Lease: lease}}
+			h := Holder{Lease: lease}
 			return WithExpiry(t.Context(), clients[observer], h).LeaseNote()
 		}
 

@@ -24,7 +24,7 @@ func Lock(ctx context.Context, c *connect.Conn, name string) (Holder, error) {
 	found := keys.Holders(kvs, "") // no prefix to trim from the names
 	if len(found) == 0 || found[0].Name != name {
 		// The lock has neither a holder nor waiters, or the read failed.
-		return Holder{Holder: keys.Holder{Name: name}}, err
+		return Holder{Name: name}, err
 	}
 
 	// No reader keys were read, so a writer at a door counts as its holder even while it waits.
