@@ -291,8 +291,7 @@ func (c *canceler) cancelAt(
 	err = call.call(ctx, c)
 	left := c.pointsLeft.Swap(0)
 
-	time.Sleep(4 * roundTrip) // for the requests in flight, and the holder's release
-	synctest.Wait()
+	synctest.Sleep(4 * roundTrip) // for the requests in flight, and the holder's release
 	return left <= 0, err
 }
 

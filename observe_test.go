@@ -307,8 +307,7 @@ func TestWithLogger_Readable(t *testing.T) {
 		require.NoError(t, mustLock(t, c, "p/b", secret).Unlock())
 		mustLock(t, c, "p/c", secret)
 		server.Freeze()
-		time.Sleep(lockertest.TTL)
-		synctest.Wait()
+		synctest.Sleep(lockertest.TTL)
 
 		for _, attributes := range []string{
 			`"acquired","name":"p/a"`,

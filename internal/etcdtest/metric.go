@@ -62,16 +62,16 @@ func parseMetrics(r io.Reader) (map[string]float64, error) {
 	lines := bufio.NewScanner(r)
 	for lines.Scan() {
 		line := lines.Text()
-		space := strings.LastIndexByte(line, ' ')
-		if space <= 0 || line[0] == '#' {
+		series, number, found := strings.CutLast(line, " ")
+		if !found || line[0] == '#' {
 			continue // a blank line or a comment
 		}
 
-		value, err := strconv.ParseFloat(line[space+1:], 64)
+		value, err := strconv.ParseFloat(number, 64)
 		if err != nil {
 			return nil, err
 		}
-		all[line[:space]] = value
+		all[series] = value
 	}
 	return all, lines.Err()
 }

@@ -59,8 +59,7 @@ func renew(t *testing.T, m *Member, lease int64) *pb.LeaseKeepAliveResponse {
 
 // pass advances virtual time by d, and waits for the timers that have become due.
 func pass(d time.Duration) {
-	time.Sleep(d)
-	synctest.Wait()
+	synctest.Sleep(d)
 }
 
 func TestPausedLeader(t *testing.T) {

@@ -80,7 +80,7 @@ func (u *users) restoreOver(replaced *users) *users {
 // doesn't reject such a token. Instead, it waits until it reaches the Raft index in the token,
 // which may take days.
 func (u *users) isAhead(token string) bool {
-	suffix := token[strings.LastIndex(token, ".")+1:]
+	_, suffix, _ := strings.CutLast(token, ".")
 	number, err := strconv.Atoi(suffix)
 	return err == nil && u.backup < number && number <= u.ahead
 }

@@ -76,7 +76,7 @@ func oneOf[T any](random *rand.Rand, choices ...T) T { return choices[random.Int
 
 // upTo returns a random duration from 0 to d, inclusive.
 func (w *world) upTo(d time.Duration) time.Duration {
-	return time.Duration(w.rand.Int64N(int64(d) + 1))
+	return w.rand.N(d + 1)
 }
 
 func (w *world) randomTimetable() timetable {

@@ -181,7 +181,7 @@ func TestOffsetPerProcess(t *testing.T) {
 	runs := map[time.Duration]int{}
 
 	for d := range time.Duration(30) {
-		offset := time.Duration(random.Int64N(int64(11 * time.Hour))).Truncate(time.Minute)
+		offset := random.N(11 * time.Hour).Truncate(time.Minute)
 		next := func(t time.Time) time.Time { return at(day, 0)(t).Add(offset) }
 		for _, run := range s.deploy(next, d*day+5*time.Hour, (d+1)*day+5*time.Hour) {
 			runs[run/day]++
@@ -197,7 +197,7 @@ func TestOffsetPerProcess(t *testing.T) {
 func jittered(next func(time.Time) time.Time, upTo time.Duration, random *rand.Rand) func(time.Time) time.Time {
 	return func(t time.Time) time.Time {
 		tick := next(t)
-		jitter := time.Duration(random.Int64N(int64(upTo)))
+		jitter := random.N(upTo)
 		return tick.Add(jitter)
 	}
 }

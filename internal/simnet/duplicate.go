@@ -171,7 +171,7 @@ func (l *Link) renewalDelay(message any) time.Duration {
 	}
 
 	r := l.net.Rand("renewal", l.client, time.Since(l.net.start))
-	delay := randomDuration(r, maxRenewalDelay)
+	delay := r.N(maxRenewalDelay)
 	return min(delay, time.Until(end))
 }
 

@@ -1,7 +1,6 @@
 package simnet
 
 import (
-	"math/rand/v2"
 	"time"
 )
 
@@ -36,9 +35,9 @@ func (l *Link) fate(message string) fate {
 	oneIn := func(odds int) bool { return odds > 0 && r.IntN(odds) == 0 }
 	strikes := func(odds int) bool { return untilFaultsEnd > 0 && oneIn(odds) }
 	delay := func() time.Duration {
-		d := l.latency + randomDuration(r, maxJitter)
+		d := l.latency + r.N(maxJitter)
 		if strikes(faults.Late) {
-			d += randomDuration(r, min(maxLate, untilFaultsEnd))
+			d += r.N(min(maxLate, untilFaultsEnd))
 		}
 		return d
 	}
@@ -53,9 +52,4 @@ func (l *Link) fate(message string) fate {
 		busy:    oneIn(faults.Busy), // even after the faults end
 		reset:   now.Add(min(lostLimit, untilFaultsEnd)),
 	}
-}
-
-// randomDuration returns a duration in the interval [0, limit).
-func randomDuration(r *rand.Rand, limit time.Duration) time.Duration {
-	return time.Duration(r.Int64N(int64(limit)))
 }

@@ -57,8 +57,7 @@ func TestWithFeeds(t *testing.T) {
 		require.Equal(t, 5, passed)
 
 		f.Add(5)
-		time.Sleep(time.Second) // long enough for a callback to count itself
-		synctest.Wait()
+		synctest.Sleep(time.Second) // long enough for a callback to count itself
 		require.Equal(t, 5, passed)
 	})
 }

@@ -60,8 +60,8 @@ func (m *member) signalThreads(ctx context.Context, sig syscall.Signal, stopped 
 // stateOf returns the state letter in the contents of a stat file in /proc.
 func stateOf(stat []byte) byte {
 	// The state follows the name, which is in parentheses and may contain parentheses.
-	endOfName := bytes.LastIndexByte(stat, ')')
-	return stat[endOfName+len(") ")]
+	_, fields, _ := bytes.CutLast(stat, []byte(") "))
+	return fields[0]
 }
 
 // dialedBy returns the index of the member that opened an accepted connection, or -1.

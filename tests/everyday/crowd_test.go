@@ -123,7 +123,7 @@ func (c *crowd) work(d time.Duration) tally {
 	syncutil.For(len(c.clients), len(c.clients), func(i int) {
 		random := newRandom(uint64(i))
 		for time.Now().Before(end) {
-			pause := time.Duration(random.Int64N(int64(time.Second)))
+			pause := random.N(time.Second)
 			time.Sleep(pause)
 
 			began := time.Now()

@@ -51,9 +51,9 @@ func (c *campaign) strike(random *rand.Rand, kinds []kind, end time.Time) {
 	for {
 		for _, i := range random.Perm(len(kinds)) {
 			kind := kinds[i]
-			pause := upTo(random, maxPause)
+			pause := random.N(maxPause)
 			target := target(random.Int())
-			length := minLength + upTo(random, minLength)
+			length := minLength + random.N(minLength)
 
 			if time.Now().Add(pause).After(end) || c.t.Failed() {
 				return

@@ -34,11 +34,6 @@ const (
 	neighbor = 2 // waits for the next slot's lock
 )
 
-// upTo returns a random duration in [0, most).
-func upTo(r *rand.Rand, most time.Duration) time.Duration {
-	return time.Duration(r.Int64N(int64(most)))
-}
-
 // period is how often the clients switch to new lock names. Linearizability is checked per name, at
 // a cost in time and memory that is quadratic in the number of operations.
 const period = time.Minute
@@ -65,7 +60,7 @@ func (w *worker) rest(most time.Duration) bool {
 	select {
 	case <-w.stop:
 		return false
-	case <-time.After(upTo(w.rand, most)):
+	case <-time.After(w.rand.N(most)):
 		return true
 	}
 }
@@ -103,7 +98,7 @@ func (w *worker) get(name string) {
 func (w *worker) watch(name string) {
 	values := make(chan string)
 	quit := make(chan bool)
-	timeUp := time.After(upTo(w.rand, 200*time.Millisecond))
+	timeUp := time.After(w.rand.N(200 * time.Millisecond))
 	returned := make(chan error, 1)
 	go func() { returned <- w.Watch(name, values, quit) }()
 
@@ -130,7 +125,7 @@ func (w *worker) lock(name string) {
 func (w *worker) lockWait(name string) {
 	value := w.value()
 	from := now()
-	patience := upTo(w.rand, 2*ttl)
+	patience := w.rand.N(2 * ttl)
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 
@@ -172,9 +167,9 @@ func (w *worker) recordAndHold(name, value string, from, limit instant, report l
 
 // hold keeps a lock for a random time and then releases it, unless the lock is lost first.
 func (w *worker) hold(name string, report locker.Report, callBegan instant) {
-	term := upTo(w.rand, 50*time.Millisecond)
+	term := w.rand.N(50 * time.Millisecond)
 	if w.index == keeper {
-		term = ttl + upTo(w.rand, 3*ttl)
+		term = ttl + w.rand.N(3*ttl)
 	}
 	timeUp := time.After(term)
 

@@ -16,7 +16,7 @@ func upTo(r *rand.Rand, limit time.Duration) time.Duration {
 	if limit <= 0 {
 		return 0
 	}
-	return time.Duration(r.Int64N(int64(limit)))
+	return r.N(limit)
 }
 
 // sleepUpTo sleeps for a random duration below limit, but not beyond end.

@@ -49,8 +49,7 @@ func TestLease_LostWhileTheMachineWasSuspended(t *testing.T) {
 				suspended.Add(int64(c.suspended))
 				require.Equal(t, !c.lost, l.Remaining() > 0, "Remaining should reflect the suspension immediately")
 
-				time.Sleep(maxSleep)
-				synctest.Wait()
+				synctest.Sleep(maxSleep)
 				require.Equal(t, c.lost, syncutil.Closed(l.ctx.Done()), "a loss should be reported within a second")
 				if !c.lost {
 					survives(t, l, time.Minute)

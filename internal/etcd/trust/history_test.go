@@ -3,7 +3,6 @@ package trust
 import (
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -102,8 +101,7 @@ func TestCheckHistory_OneRequestAtATime(t *testing.T) {
 				require.EqualValues(t, n+1, c.commits.Load())
 			}
 
-			time.Sleep(historyCheckTimeout)
-			synctest.Wait()
+			synctest.Sleep(historyCheckTimeout)
 		}
 	})
 }

@@ -46,7 +46,7 @@ func TestDuration_DaysEqualHours(t *testing.T) {
 	for range 1000 {
 		weeks := random.IntN(1000)
 		days := random.IntN(1000)
-		rest := time.Duration(random.Int64N(int64(2 * day)))
+		rest := random.N(2 * day)
 
 		var d Duration
 		require.NoError(t, d.Set(fmt.Sprintf("%dw%dd%v", weeks, days, rest)))

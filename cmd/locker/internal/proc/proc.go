@@ -55,8 +55,8 @@ func foreignPIDNamespace() string {
 // CallerOf takes the [Name] of a process and returns the Name of the `locker run` that started it,
 // directly or indirectly. It returns "" if there is none, or if the process is on another host.
 func CallerOf(name string) string {
-	colon := strings.LastIndex(name, ":")
-	pid, err := strconv.Atoi(name[colon+1:])
+	_, number, _ := strings.CutLast(name, ":")
+	pid, err := strconv.Atoi(number)
 	if err != nil || Name(pid) != name {
 		return "" // not the name of a local process
 	}
@@ -105,13 +105,13 @@ func readStat(pid int) (stat processStat, ok bool) {
 
 	// The format is "PID (NAME) STATE PARENT ...", and NAME may contain spaces and parentheses.
 	_, text, _ := strings.Cut(string(data), "(")
-	nameEnd := strings.LastIndex(text, ") ")
-	if nameEnd < 0 {
+	name, fields, found := strings.CutLast(text, ") ")
+	if !found {
 		return processStat{}, false
 	}
 
-	stat.name = text[:nameEnd]
-	fmt.Sscan(text[nameEnd+len(") "):], &stat.state, &stat.parent)
+	stat.name = name
+	fmt.Sscan(fields, &stat.state, &stat.parent)
 	return stat, true
 }
 

@@ -75,12 +75,11 @@ func TestAwaitStop_HolderHasStopped(t *testing.T) {
 		simnet.Run(t, func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 0))
 			ttl := []time.Duration{3 * time.Second, 15 * time.Second, time.Minute}[seed%3]
-			upTo := func(d time.Duration) time.Duration { return time.Duration(random.Int64N(int64(d))) }
 
 			s := newScene(t, seed, ttl)
 			r := s.holder.Lock("job", "holder", nil)
 			require.NoError(t, r.Err)
-			time.Sleep(upTo(ttl / 2))
+			time.Sleep(random.N(ttl / 2))
 
 			var faults sync.WaitGroup
 			defer faults.Wait()
@@ -91,12 +90,12 @@ func TestAwaitStop_HolderHasStopped(t *testing.T) {
 				})
 			}
 			if seed%2 == 0 {
-				after(upTo(ttl/3), func() { s.holderLink.Freeze(2 * ttl) })
+				after(random.N(ttl/3), func() { s.holderLink.Freeze(2 * ttl) })
 			} else {
 				s.holderLink.Freeze(2 * ttl)
 			}
 			for range random.IntN(3) {
-				after(upTo(ttl), s.cluster.ElectLeader)
+				after(random.N(ttl), s.cluster.ElectLeader)
 			}
 
 			h := s.overwrite(t)

@@ -40,8 +40,7 @@ func newRig(t *testing.T, server *lockertest.Server, pattern string) *rig {
 func (r *rig) after(d time.Duration) (screen string) {
 	const width, height = 100, 24
 	for ; d > 0; d -= time.Second {
-		time.Sleep(time.Second)
-		synctest.Wait()
+		synctest.Sleep(time.Second)
 
 		frame := r.frame(&r.view, width, height)
 		lines := paint(r.t, frame, width)

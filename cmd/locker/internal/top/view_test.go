@@ -253,7 +253,7 @@ func TestView_Sizes(t *testing.T) {
 	for width := 1; width <= 120; width++ {
 		height := 1 + random.IntN(30)
 		require.Len(t, paint(t, v.frame(width, height, epoch), width), height)
-		v.scroll(action(random.IntN(int(toEnd) + 1)))
+		v.scroll(random.N(toEnd + 1))
 	}
 
 	v.frame(80, 24, epoch)
