@@ -2,6 +2,9 @@ package syncutil
 
 import (
 	"context"
+	"io"
+	"runtime"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -68,4 +71,49 @@ func TestSleep_ReturnsWhenTheContextIsDone(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(start))
 		require.True(t, Closed(ctx.Done()))
 	})
+}
+
+// If this test fails with a new release of Go, PropagatedCause needs another way to wait.
+func TestPropagatedCause(t *testing.T) {
+	for range 20 {
+		ctx, cancel := context.WithCancelCause(t.Context())
+		var children []context.Context
+		for range 5000 {
+			child, cancelChild := context.WithCancel(ctx)
+			defer cancelChild()
+			children = append(children, child)
+		}
+		require.NoError(t, PropagatedCause(ctx))
+
+		var canceling sync.WaitGroup
+		canceling.Go(func() { cancel(io.EOF) })
+		for ctx.Err() == nil {
+			runtime.Gosched() // a goroutine that blocks would wake too late
+		}
+
+		cause := PropagatedCause(ctx)
+		anyLive := slices.ContainsFunc(children, func(child context.Context) bool { return child.Err() == nil })
+		canceling.Wait()
+		require.Equal(t, io.EOF, cause)
+		require.False(t, anyLive, "a child isn't canceled yet")
+	}
+}
+
+// A laggingContext has yet to cancel its children.
+type laggingContext struct{ context.Context }
+
+func (laggingContext) Value(any) any                       { return nil }
+func (laggingContext) AfterFunc(func()) (stop func() bool) { return func() bool { return true } }
+
+// If the parent's cancellation is what closes the channel, the parent's cause wins.
+func TestUntil_ParentIsFirst(t *testing.T) {
+	signaled, signal := context.WithCancel(t.Context())
+	held, release := context.WithCancelCause(t.Context())
+	ctx, cancel := Until(laggingContext{signaled}, held.Done(), func() error { return context.Cause(held) })
+	defer cancel()
+
+	signal()
+	release(io.EOF)
+	<-ctx.Done()
+	require.Equal(t, context.Canceled, context.Cause(ctx))
 }

@@ -1,6 +1,7 @@
 package syncutil
 
 import (
+	"cmp"
 	"context"
 	"sync"
 )
@@ -20,7 +21,8 @@ func Until(
 	watching.Go(func() {
 		select {
 		case <-done:
-			cancelWithCause(cause())
+			// If one signal ends both, parent's cancellation may not have reached ctx yet.
+			cancelWithCause(cmp.Or(PropagatedCause(parent), cause()))
 		case <-ctx.Done():
 		}
 	})
@@ -30,3 +32,11 @@ func Until(
 		watching.Wait() // so that the goroutine doesn't outlive the call
 	}
 }
+
+// PropagatedCause returns the cause of ctx, or nil if ctx isn't done. If it returns an error, the
+// contexts that derive from ctx are done too. Done and Err don't imply that, because a context
+// cancels its children one at a time.
+//
+// It relies on an undocumented fact: [context.Cause] takes the mutex that a context holds while it
+// cancels its children.
+func PropagatedCause(ctx context.Context) error { return context.Cause(ctx) }
