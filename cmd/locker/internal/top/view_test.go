@@ -107,6 +107,43 @@ func TestView_Rows(t *testing.T) {
 	require.Equal(t, "pool|2 slots: p0|>3m|1: p3 >3m|unresponsive 8s", lines[3], "no room for the slots")
 }
 
+// A Share's total is the partition count in use, unless all the replicas that use it have left.
+func TestView_ShareTotal(t *testing.T) {
+	for what, test := range map[string]struct {
+		line     []int // each replica's count, in the order of the count keys
+		left     int   // this many of the first replicas have left, but still run callbacks
+		assigned int
+		want     string
+	}{
+		"a canary":             {line: []int{64, 64, 64, 1024}, assigned: 64, want: "64/64, 4 replicas"},
+		"after a switch down":  {line: []int{16, 16, 16, 64, 64}, assigned: 16, want: "16/16, 5 replicas"},
+		"one replica has left": {line: []int{64, 64, 128}, left: 1, assigned: 60, want: "60/64, 2 replicas"},
+		"a stalled switch":     {line: []int{64, 128, 128}, left: 1, assigned: 64, want: "64/128, 2 replicas"},
+		"a stalled switch, and a standby with the old count": {
+			line: []int{64, 128, 128, 64}, left: 1, assigned: 64, want: "64/128, 3 replicas",
+		},
+	} {
+		t.Run(what, func(t *testing.T) {
+			slot := func(semaphore string, i int) string { return keys.Slot(keys.SlotQueue(semaphore), i) }
+			var kvs []*mvccpb.KeyValue
+			for i, count := range test.line {
+				replica := keys.Replica{Joined: int64(2*i + 1), Partitions: count}
+				lease := int64(i + 1)
+				kvs = append(kvs, kv(slot(keys.Counts("feed"), i), keys.FormatCount(replica, "f"), replica.Joined+1, lease))
+				if i >= test.left {
+					kvs = append(kvs, kv(slot(keys.Replicas("feed"), i), keys.FormatWaiter(count, "f"), replica.Joined, lease))
+				}
+			}
+			for partition := range test.assigned {
+				kvs = append(kvs, kv(slot("feed", partition), "f", 20, 1 /* lease */))
+			}
+
+			lines := screen(t, viewOf(mirrorOf(kvs...)), 80, 24, 3*time.Minute)
+			require.Equal(t, "feed|"+test.want+"|>3m", lines[2])
+		})
+	}
+}
+
 // The longest expiry fits in 80 columns along with every other column, and the holder's value takes
 // precedence over the word "detached".
 func TestView_Detached(t *testing.T) {
