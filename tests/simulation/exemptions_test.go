@@ -112,14 +112,26 @@ var (
 		"a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
 )
 
+// The exemption in [TestResizes], which counts it instead of TestSimulation.
+var lateMajority = &exemption{
+	name:   "late majority",
+	basis:  documentedIn("Client.Share"),
+	reason: "a crash loop first gets its majority when an election extends the leases of its dead replicas",
+}
+
 // exempt reports whether an exemption applies, and counts it if so. Call it only once the rule is
 // known to be violated, so that the count shows whether the exemption is needed. If several apply,
 // the one that the rule tries first gets the count.
-func (s *simulation) exempt(e *exemption, applies bool) bool {
-	if applies {
-		s.exempted[e]++
+func (h *history) exempt(e *exemption, applies bool) bool {
+	if !applies {
+		return false
 	}
-	return applies
+
+	if h.exempted == nil {
+		h.exempted = map[*exemption]int{}
+	}
+	h.exempted[e]++
+	return true
 }
 
 // A tally counts the uses of the exemptions in many runs.
@@ -142,8 +154,8 @@ func (all tally) add(r run, exempted map[*exemption]int) {
 	}
 }
 
-func (all tally) log(t *testing.T) {
-	for _, e := range exemptions {
+func (all tally) log(t *testing.T, listed ...*exemption) {
+	for _, e := range listed {
 		var where string
 		if u := all[e]; u.runs > 0 {
 			where = fmt.Sprintf(" in %d runs, first in seed %d", u.runs, u.first.seed)

@@ -13,6 +13,8 @@ type history struct {
 	log            []string
 	violations     []string // the log lines that report a violated guarantee
 	firstViolation int      // the length of the log at the first violation
+
+	exempted map[*exemption]int // how often each exemption has prevented a violation
 }
 
 // note adds a line to the history.

@@ -58,10 +58,9 @@ type model struct {
 	releases    map[lockToken]int           // the number of Release calls that may have taken effect
 
 	// What the run has covered.
-	inspections int                // how often inspect has found the simulation settled
-	handoffs    int64              // how often a lock has gone to a different client
-	outcomes    map[string]int     // how often each call had each outcome
-	exempted    map[*exemption]int // how often each exemption has prevented a violation
+	inspections int            // how often inspect has found the simulation settled
+	handoffs    int64          // how often a lock has gone to a different client
+	outcomes    map[string]int // how often each call had each outcome
 }
 
 func newModel() model {
@@ -78,7 +77,6 @@ func newModel() model {
 		tokenCalls:  map[tokenCall]bool{},
 		releases:    map[lockToken]int{},
 		outcomes:    map[string]int{},
-		exempted:    map[*exemption]int{},
 	}
 }
 
