@@ -111,7 +111,6 @@ func TestConfigOf(t *testing.T) {
 
 		got := dial.ConfigOf(newClient(t, want))
 		require.NotNil(t, got, "clientv3 hides its configuration")
-		want.Endpoints = nil
 		require.Equal(t, want, *got)
 	})
 }
