@@ -137,11 +137,12 @@ func skipPattern(version string) string {
 	minor, patch := n[1], n[2]
 
 	// These versions don't check permissions for nested transactions (CVE-2026-33343) or
-	// keepalives.
+	// keepalives, and grant a lease without a login.
 	firstFixedPatch := map[int]int{4: 42, 5: 28, 6: 9} // by minor version
 	if patch < firstFixedPatch[minor] {
 		skip = append(skip, "^TestSharedTransactions$")
 		skip = append(skip, "^TestPermissionRevoked$", "^TestPasswordChanged$")
+		skip = append(skip, "^TestPasswordInEndpoint_Start$")
 	}
 
 	if minor < 5 {
