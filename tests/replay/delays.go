@@ -51,6 +51,18 @@ func Unlock(mu *sync.Mutex) { mu.Unlock() }
 type PollingLocker struct{ *sync.Mutex }
 
 func (l PollingLocker) Lock() { Lock(l.Mutex) }
+
+// A Once polls too, because its function may pause while a second caller waits.
+type Once struct {
+	mu   sync.Mutex
+	once sync.Once
+}
+
+func (o *Once) Do(f func()) {
+	Lock(&o.mu)
+	defer o.mu.Unlock()
+	o.once.Do(f)
+}
 `
 
 var (
@@ -81,6 +93,7 @@ var (
 	packageClause = regexp.MustCompile(`(?m)^package \w+$`)
 	lockCall      = regexp.MustCompile(`(?m)^(\t+)([\w.]+)\.Lock\(\)$`)
 	unlockCall    = regexp.MustCompile(`(?m)^(\t+|\t+defer )([\w.]+)\.Unlock\(\)$`)
+	onceField     = regexp.MustCompile(`(?m)^(\t\w+ +)sync\.Once\b`)
 	condLiteral   = regexp.MustCompile(`sync\.Cond\{L: (&[\w.]+)\}`)
 )
 
@@ -121,7 +134,7 @@ func (o overlay) replaceLocking(root, folder, lockFunction, unlockFunction strin
 			text = before + "const delayed = true" + after
 			o[path] = text
 		}
-		if !lockCall.MatchString(text) {
+		if !lockCall.MatchString(text) && !onceField.MatchString(text) {
 			continue
 		}
 
@@ -135,6 +148,10 @@ func (o overlay) replaceLocking(root, folder, lockFunction, unlockFunction strin
 
 		text = lockCall.ReplaceAllString(text, "${1}"+prefix+lockFunction+"(&$2)")
 		text = unlockCall.ReplaceAllString(text, "${1}"+prefix+unlockFunction+"(&$2)")
+		if onceField.MatchString(text) {
+			text = onceField.ReplaceAllString(text, "${1}"+prefix+"Once")
+			text += "\nvar _ sync.Once\n" // the file may have no other use for its import
+		}
 		text = condLiteral.ReplaceAllString(text, "sync.Cond{L: "+prefix+"PollingLocker{Mutex: $1}}")
 		o[path] = text
 	}

@@ -22,6 +22,7 @@ func TestInjectDelays(t *testing.T) {
 	inLibrary := create("internal/holds/table.go", locking+"var c = sync.Cond{L: &t.mu}\n")
 	inEnvironment := create("internal/simnet/link.go", locking)
 	inSuite := create("tests/simulation/flags_test.go", "package p\n\nconst delayed = false\n")
+	withOnce := create("internal/protocol/client.go", "package p\n\ntype c struct {\n\tcloseOnce sync.Once\n}\n")
 	withoutMutex := create("internal/holds/doc.go", "package p\n")
 
 	files, err := injectDelays(root)
@@ -32,5 +33,6 @@ func TestInjectDelays(t *testing.T) {
 	require.Contains(t, files[inLibrary], "sync.Cond{L: delays.PollingLocker{Mutex: &t.mu}}")
 	require.Contains(t, files[inEnvironment], "\tdelays.Lock(&t.mu)\n\tdefer delays.Unlock(&t.mu)\n")
 	require.Equal(t, "package p\n\nconst delayed = true\n", files[inSuite])
+	require.Contains(t, files[withOnce], "\tcloseOnce delays.Once\n")
 	require.NotContains(t, files, withoutMutex)
 }
