@@ -3,12 +3,14 @@ package locker_test
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
 	"strings"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 
@@ -16,21 +18,29 @@ import (
 )
 
 // underMutex calls work while holding a concurrency.Mutex, as the old version of the service does.
-// The context passed to work is canceled if the Mutex is lost.
+// If the Mutex is lost, it cancels the context passed to work, and returns an error.
 func underMutex(
 	ctx context.Context, etcd *clientv3.Client, name string, work func(ctx context.Context) error,
-) error {
+) (err error) {
 	// Use twice the locker client's TTL, so that in an outage the locker lock is lost first.
 	session, err := concurrency.NewSession(etcd, concurrency.WithTTL(30))
 	if err != nil {
 		return err
 	}
-	defer session.Close() // releases the Mutex
 
-	ctx, cancel := context.WithCancel(ctx)
+	errLost := errors.New("lost the Mutex: its session has expired")
+	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
 		<-session.Done() // the lease expired, or session.Close was called
-		cancel()
+		cancel(errLost)
+	}()
+
+	defer func() {
+		interrupted := context.Cause(ctx) == errLost
+		closeErr := session.Close() // releases the Mutex, and reveals a loss since the last keepalive
+		if interrupted || errors.Is(closeErr, rpctypes.ErrLeaseNotFound) {
+			err = errLost // nil or context.Canceled would pass for success or a shutdown
+		}
 	}()
 
 	mutex := concurrency.NewMutex(session, name)
