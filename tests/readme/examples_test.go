@@ -37,7 +37,7 @@ func TestExamples(t *testing.T) {
 		"extra/prometheus": {"extra/prometheus/*_test.go"},
 	} {
 		t.Run(module, func(t *testing.T) {
-			require.NoError(t, pasteExamples(t, module, read(t, patterns...)))
+			require.NoError(t, pasteExamples(t, newDependentModule(t, module), read(t, patterns...)))
 		})
 	}
 }
@@ -65,7 +65,8 @@ func TestExamples_Broken(t *testing.T) {
 		"no examples": {``, "found no examples"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			err := pasteExamples(t, ".", map[string]string{"a_test.go": "package a_test; " + c.source})
+			sources := map[string]string{"a_test.go": "package a_test; " + c.source}
+			err := pasteExamples(t, newDependentModule(t, "."), sources)
 			require.ErrorContains(t, err, c.want)
 		})
 	}
@@ -106,16 +107,14 @@ func TestCopies(t *testing.T) {
 	}
 }
 
-// pasteExamples writes the playable program of each example in sources to a new module that depends
-// on the given one, and compiles them all.
+// pasteExamples writes the playable program of each example in sources to the module in dir, and
+// compiles them all.
 //
 // Building 50 separate programs takes half a minute, so they become files of one package, with main
 // renamed. That hides nothing: imports are per file, and Play is nil for an example that uses a
 // name from another file.
-func pasteExamples(t *testing.T, module string, sources map[string]string) error {
+func pasteExamples(t *testing.T, dir string, sources map[string]string) error {
 	t.Helper()
-	dir := newDependentModule(t, module)
-
 	var errs []error
 	found := 0
 	for _, name := range slices.Sorted(maps.Keys(sources)) {
