@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+	"unicode/utf8"
 
 	"github.com/stretchr/testify/require"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -529,6 +530,99 @@ func TestUseLogin(t *testing.T) {
 	})
 }
 
+// notUTF8 is "two" as Windows PowerShell saves it, which protobuf can't send.
+const notUTF8 = "\xff\xfet\x00w\x00o\x00"
+
+// Credentials that aren't valid UTF-8 count as wrong ones: the client asks for them again, and its
+// locks and long-running calls survive.
+func TestUseLogin_NotUTF8(t *testing.T) {
+	for what, invalid := range map[string][2]string{
+		"password":  {"service", notUTF8},
+		"user name": {"caf\xe9", "second"},
+	} {
+		t.Run(what, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				root := addServiceUser(t, server, "first")
+				var store atomic.Pointer[[2]string]
+				store.Store(&[2]string{"service", "first"})
+				read := func(context.Context) (string, string, error) {
+					login := store.Load()
+					return login[0], login[1], nil
+				}
+
+				config := server.Config()
+				require.NoError(t, locker.UseLogin(&config, read))
+				client, err := locker.NewFromConfig(t.Context(), config, 15)
+				require.NoError(t, err)
+				defer client.Close()
+				held := mustLock(t, client, "held", "v")
+
+				store.Store(&invalid)
+				_, err = root.UserChangePassword(t.Context(), "service", "second")
+				require.NoError(t, err)
+				err = client.Lock("other", "v", nil).Err
+				require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+				require.ErrorContains(t, err, "not valid UTF-8")
+				require.NotContains(t, err.Error(), invalid[1])
+				require.True(t, utf8.ValidString(err.Error()))
+				led := start(func() error { return client.Lead(t.Context(), "leader", "v", noWork) })
+
+				store.Store(&[2]string{"service", "second"})
+				time.Sleep(2 * lockertest.TTL)
+				require.NoError(t, held.Cause())
+				require.NoError(t, <-led)
+			})
+		})
+	}
+}
+
+// Fixed credentials that aren't valid UTF-8 fail immediately, whoever sends the login.
+func TestLogin_NotUTF8(t *testing.T) {
+	for what, connect := range map[string]func(*testing.T, clientv3.Config) error{
+		"NewFromConfig": func(t *testing.T, config clientv3.Config) error {
+			_, err := locker.NewFromConfig(t.Context(), config, 15)
+			return err
+		},
+		"RejectOldCluster": func(t *testing.T, config clientv3.Config) error {
+			config.RejectOldCluster = true
+			_, err := locker.NewFromConfig(t.Context(), config, 15)
+			return err
+		},
+		"NewFromClient": func(t *testing.T, config clientv3.Config) error {
+			user, password := config.Username, config.Password
+			config.Username, config.Password = "", ""
+			etcd := newEtcd(t, config)
+			etcd.Username, etcd.Password = user, password
+			_, err := locker.NewFromClient(t.Context(), etcd, 15)
+			return err
+		},
+		"clientv3.New with Config": func(t *testing.T, config clientv3.Config) error {
+			base := locker.Config(config.Endpoints, 5*time.Second)
+			config.DialTimeout, config.Logger = base.DialTimeout, base.Logger
+			config.DialOptions = append(base.DialOptions, config.DialOptions...)
+			_, err := clientv3.New(config)
+			return err
+		},
+	} {
+		t.Run(what, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				addServiceUser(t, server, "secret")
+				for user, password := range map[string]string{"service": "secret\xe9", "caf\xe9": "secret"} {
+					config := server.Config()
+					config.Username, config.Password = user, password
+
+					began := time.Now()
+					err := connect(t, config)
+					require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
+					require.ErrorContains(t, err, "not valid UTF-8")
+					require.NotContains(t, err.Error(), "secret")
+					require.Zero(t, time.Since(began))
+				}
+			})
+		})
+	}
+}
+
 func TestUsePassword_InvalidArguments(t *testing.T) {
 	errStore := errors.New("no such secret")
 	constant := func(text string, err error) func(context.Context) (string, error) {
@@ -542,6 +636,7 @@ func TestUsePassword_InvalidArguments(t *testing.T) {
 		"read password for user: username or password is empty":      {"", constant("p", nil)},
 		"read password for user user: username or password is empty": {"user", constant("", nil)},
 		"read password for user user: no such secret":                {"user", constant("p", errStore)},
+		"user user: username or password is not valid UTF-8":         {"user", constant(notUTF8, nil)},
 		"nil callback": {"user", nil},
 	} {
 		var config clientv3.Config

@@ -50,6 +50,19 @@ func TestPassword_Changed(t *testing.T) {
 	require.Contains(t, p.all(t), "authentication failed")
 }
 
+// A password that isn't valid UTF-8 is rejected, and not mistaken for an outage that -wait could
+// outlast.
+func TestPassword_NotUTF8(t *testing.T) {
+	t.Parallel()
+	endpoints := etcdtest.New(t, etcdtest.Options{Members: 1}).Endpoints()
+	etcdtest.EnableAuth(t, etcdtest.Connect(t, endpoints), nil)
+
+	p := loginAs(t, endpoints, "root:caf\xe9")("run", "-wait", "1h", "job", "--", "true")
+	require.Equal(t, exitNoPermission, p.status(t))
+	require.Contains(t, p.all(t), "username or password is not valid UTF-8")
+	require.NotContains(t, p.all(t), "caf")
+}
+
 // If the user has no permission on the key that records the tick, the error names that key when
 // reading it fails, and warns of a repeat when writing it fails. A job runs without permission on
 // the rest of its record.

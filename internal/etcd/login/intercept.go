@@ -13,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
 
+	"github.com/PumpkinSeed/locker/internal/etcd/creds"
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
 	"github.com/PumpkinSeed/locker/internal/etcd/member"
 	"github.com/PumpkinSeed/locker/internal/etcd/retry"
@@ -126,16 +127,30 @@ func loginError(ctx context.Context, err error) error {
 	return failure.WithLastAttempt(cause, errors.New(last.Error()))
 }
 
-// Explain is a gRPC interceptor that turns etcd's error for a user without a password into
-// rpctypes.ErrAuthFailed. etcd sends that error with the code Unknown, which would make it look
-// transient.
+// Explain is a gRPC interceptor that returns rpctypes.ErrAuthFailed for two failed logins that
+// would look transient: one that can't be sent, and one by a user without a password, which etcd
+// rejects with the code Unknown.
 func Explain(
 	ctx context.Context, method string, req, reply any,
 	cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
+	if login, ok := req.(*pb.AuthenticateRequest); ok {
+		if err := checkLogin(login); err != nil {
+			return err
+		}
+	}
+
 	err := invoke(ctx, method, req, reply, cc, opts...)
 	if err != nil && strings.Contains(err.Error(), "password was given for no password user") {
 		err = fmt.Errorf("%w: etcd user has no password", rpctypes.ErrAuthFailed)
 	}
 	return err
+}
+
+// checkLogin rejects a login that can't be sent, as etcd rejects a wrong password.
+func checkLogin(req *pb.AuthenticateRequest) error {
+	if err := creds.CheckEncoding(req.Name, req.Password); err != nil {
+		return fmt.Errorf("%w: %w", rpctypes.ErrAuthFailed, err)
+	}
+	return nil
 }
