@@ -623,6 +623,44 @@ func TestLogin_NotUTF8(t *testing.T) {
 	}
 }
 
+// The constructors accept the same combinations of credentials as clientv3.New, which rejects an
+// auth token beside a user name or a password.
+func TestCredentials_Combinations(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		for _, c := range []struct {
+			authToken, user, password string
+			want                      error
+		}{
+			{"", "service", "", nil},
+			{"", "", "secret", nil},
+			{"", "service", "secret", nil},
+			{"jwt", "", "", nil},
+			{"jwt", "service", "", clientv3.ErrMutuallyExclusiveCfg},
+			{"jwt", "", "secret", clientv3.ErrMutuallyExclusiveCfg},
+			{"jwt", "service", "secret", clientv3.ErrMutuallyExclusiveCfg},
+		} {
+			config := server.Config()
+			config.Token, config.Username, config.Password = c.authToken, c.user, c.password
+
+			fromConfig, err := locker.NewFromConfig(t.Context(), config, 15)
+			require.ErrorIs(t, err, c.want, c)
+			etcd, err := clientv3.New(config)
+			require.ErrorIs(t, err, c.want, c)
+			if c.want != nil {
+				continue
+			}
+
+			fromClient, err := locker.NewFromClient(t.Context(), etcd, 15)
+			require.NoError(t, err, c)
+			for _, client := range []locker.Client{fromConfig, fromClient} {
+				require.NoError(t, mustLock(t, client, "name", "v").Unlock())
+				require.NoError(t, client.Close())
+			}
+			require.NoError(t, etcd.Close())
+		}
+	})
+}
+
 func TestUsePassword_InvalidArguments(t *testing.T) {
 	errStore := errors.New("no such secret")
 	constant := func(text string, err error) func(context.Context) (string, error) {
