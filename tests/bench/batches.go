@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"io"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -29,7 +30,7 @@ func batches(name string, etcd clientv3.Config, n int, reads bool) workload {
 		b.commit(names[lane], func(name string) *pb.TxnRequest { return b.unlockTxn(name, token) })
 		return int64(len(names[lane]))
 	})
-	return workload{name: name, run: run}
+	return workload{name: name, run: run, clients: []io.Closer{cli}}
 }
 
 // A batcher builds and sends the requests of [batches].

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"io"
 	"math/rand/v2"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -54,5 +55,5 @@ func randomLocks(acquire func(locker.Client, string) locker.Report, etcd clientv
 		check(report.Unlock())
 		return 1
 	})
-	return workload{name: fmt.Sprint(names), run: run}
+	return workload{name: fmt.Sprint(names), run: run, clients: []io.Closer{clients[0], clients[1]}}
 }

@@ -68,8 +68,11 @@ func timeRelays(openers []func() relay, wait time.Duration, turns int) [][]float
 // openLocks returns a relay whose clients pass a lock to each other.
 func openLocks(w way) relay {
 	name := newName()
-	holder := w.open(etcd)(name)
-	next := w.open(etcd)(name)
+	open := func() lock {
+		newLock, _ := w.open(etcd) // the cluster outlasts the client
+		return newLock(name)
+	}
+	holder, next := open(), open()
 	check(holder.acquire())
 
 	return func(wait time.Duration) time.Duration {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"io"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,8 +14,9 @@ import (
 
 // A workload acquires and releases locks until a deadline, and returns how many pairs it completed.
 type workload struct {
-	name string
-	run  func(until time.Time) (pairs int64)
+	name    string
+	run     func(until time.Time) (pairs int64)
+	clients []io.Closer
 }
 
 // pairs measures uncontended lock/unlock pairs in one client. Each goroutine uses a different lock.
@@ -54,7 +56,7 @@ func onClusters(f func(name string, etcd clientv3.Config)) {
 
 // separateLocks returns a workload in which each of n goroutines has its own lock.
 func separateLocks(w way, etcd clientv3.Config, n int) workload {
-	newLock := w.open(etcd)
+	newLock, client := w.open(etcd)
 	prefix := newName()
 	locks := make([]lock, n)
 	for i := range locks {
@@ -66,7 +68,7 @@ func separateLocks(w way, etcd clientv3.Config, n int) workload {
 		check(locks[i].release())
 		return 1
 	})
-	return workload{name: w.name, run: run}
+	return workload{name: w.name, run: run, clients: []io.Closer{client}}
 }
 
 // repeat returns a function that calls f in a loop in each of n goroutines, and sums its results.
@@ -88,7 +90,8 @@ func repeat(n int, f func(goroutine int) int64) func(until time.Time) int64 {
 }
 
 // compare runs the workloads in turn for several rounds, and prints the median of each column. The
-// ratio is the first workload's throughput divided by the row's, within the same round.
+// ratio is the first workload's throughput divided by the row's, within the same round. It closes
+// the clients, which would otherwise keep reconnecting to a stopped cluster and slow later tables.
 func compare(name string, etcd clientv3.Config, workloads []workload) {
 	rounds := fullOrQuick(9, 1)
 	length := fullOrQuick(time.Second, 50*time.Millisecond)
@@ -97,6 +100,12 @@ func compare(name string, etcd clientv3.Config, workloads []workload) {
 	for range rounds {
 		for i, w := range workloads {
 			results[i].measure(w, etcd, length)
+		}
+	}
+
+	for _, w := range workloads {
+		for _, client := range w.clients {
+			check(client.Close())
 		}
 	}
 

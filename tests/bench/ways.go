@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"io"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -30,12 +31,15 @@ func newName() string {
 // A lock must be used by only one goroutine.
 type lock struct{ acquire, release func() error }
 
-// A way is a lock implementation to benchmark. open connects to etcd, and returns a function that
-// creates locks, all of which share that connection.
+// A way is a lock implementation to benchmark.
 type way struct {
 	name string
-	open func(clientv3.Config) func(name string) lock
+	open opener
 }
+
+// An opener connects to etcd, and returns a function that creates locks, all of which share that
+// client.
+type opener func(clientv3.Config) (newLock func(name string) lock, client io.Closer)
 
 var (
 	lockUnlock = way{"locker", openLocker(callLock)}
@@ -66,11 +70,11 @@ func newLocker(etcd clientv3.Config) locker.Client {
 	return c
 }
 
-// openLocker returns the open function of a way that acquires its locks with the given call.
-func openLocker(call func(locker.Client, string) locker.Report) func(clientv3.Config) func(string) lock {
-	return func(etcd clientv3.Config) func(string) lock {
+// openLocker returns the opener of a way that acquires its locks with the given call.
+func openLocker(call func(locker.Client, string) locker.Report) opener {
+	return func(etcd clientv3.Config) (func(string) lock, io.Closer) {
 		c := newLocker(etcd)
-		return func(name string) lock {
+		newLock := func(name string) lock {
 			var report locker.Report
 			return lock{
 				acquire: func() error {
@@ -83,14 +87,15 @@ func openLocker(call func(locker.Client, string) locker.Report) func(clientv3.Co
 				release: func() error { return report.Unlock() },
 			}
 		}
+		return newLock, c
 	}
 }
 
 // openBare is the baseline with the fewest possible requests: one transaction puts the key if it is
 // absent, and another deletes it if it is unchanged.
-func openBare(etcd clientv3.Config) func(string) lock {
+func openBare(etcd clientv3.Config) (func(string) lock, io.Closer) {
 	cli, lease := connect(etcd)
-	return func(name string) lock {
+	newLock := func(name string) lock {
 		var token int64
 		commit := func(compare clientv3.Cmp, op clientv3.Op) error {
 			resp, err := cli.Txn(ctx).If(compare).Then(op).Commit()
@@ -115,6 +120,7 @@ func openBare(etcd clientv3.Config) func(string) lock {
 			},
 		}
 	}
+	return newLock, cli
 }
 
 // connect returns an etcd client, and a lease that lasts longer than the benchmark.
