@@ -157,6 +157,62 @@ func (a *api) serve(replicas []locker.Client, rate float64) service {
 	}
 }
 
+// Below its capacity, a semaphore serves every call, however few replicas make them. A busy replica
+// needs little more than one transaction per call.
+func TestBusy_ServesEveryCall(t *testing.T) {
+	for _, replicas := range []int{1, 3} {
+		t.Run(fmt.Sprint(replicas), func(t *testing.T) {
+			s := api{slots: 100, period: 4 * time.Second}.mean(t, 1 /* run */, func(a *api) service {
+				return a.serve(a.connect(replicas, apiRoundTrip), 0.7*a.capacity())
+			})
+
+			require.Equal(t, 1.0, s.served)
+			if replicas == 1 {
+				require.LessOrEqual(t, s.transactions, 1.3)
+			}
+		})
+	}
+}
+
+// An overloaded semaphore uses most of its capacity. The limits are about 0.05 below the usual
+// results, which vary without the overlay.
+func TestBusy_Overloaded(t *testing.T) {
+	for _, c := range []struct {
+		slots, replicas int
+		load, want      float64 // as shares of the capacity
+	}{
+		{2, 1, 1.5, 0.88},
+		{2, 3, 1.5, 0.88},
+		{20, 1, 1.5, 0.81},
+		{100, 1, 1.5, 0.8},
+		{100, 3, 1.5, 0.8},
+		{100, 10, 1.5, 0.8},
+		{100, 30, 1.2, 0.8},
+		{300, 1, 1.5, 0.72},
+	} {
+		t.Run(fmt.Sprintf("%d slots, %d replicas", c.slots, c.replicas), func(t *testing.T) {
+			s := api{slots: c.slots, period: 2 * time.Second}.mean(t, 2 /* runs */, func(a *api) service {
+				return a.serve(a.connect(c.replicas, apiRoundTrip), c.load*a.capacity())
+			})
+			require.GreaterOrEqual(t, s.capacityUsed, c.want)
+		})
+	}
+}
+
+// A replica that is close to etcd and keeps the semaphore nearly full doesn't starve a distant one.
+// Most runs serve all of the distant replica's calls, but a rare one fails up to a fifth.
+func TestBusy_DistantReplica(t *testing.T) {
+	s := api{slots: 100, period: 4 * time.Second}.mean(t, 8 /* runs */, func(a *api) service {
+		near, far := a.connect(1, 4*time.Millisecond), a.connect(1, 30*time.Millisecond)
+
+		var running sync.WaitGroup
+		defer running.Wait()
+		running.Go(func() { a.serve(near, a.capacity()) })
+		return a.serve(far, 10 /* calls per second */)
+	})
+	require.GreaterOrEqual(t, s.served, 0.9)
+}
+
 // A fleet returns to its full rate after a replica has held every slot for a while and then closed.
 // The others are all queued at that moment, and while the queue lasts, only its first client may
 // take a free slot.
