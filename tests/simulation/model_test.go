@@ -61,6 +61,7 @@ type model struct {
 	inspections int            // how often inspect has found the simulation settled
 	handoffs    int64          // how often a lock has gone to a different client
 	outcomes    map[string]int // how often each call had each outcome
+	rewrites    []int64        // the revisions at which a release rewrote its slot, since any restore
 }
 
 func newModel() model {
@@ -165,6 +166,7 @@ func (s *simulation) committed(events []*mvccpb.Event, leaseEnded bool) {
 		default:
 			s.checkHandoff(l)
 			s.checkOrder(l)
+			s.countRewrite(l, events)
 		}
 	}
 }
@@ -248,6 +250,7 @@ func (s *simulation) forget() {
 	s.leases = map[string]int64{}
 	s.overwrites = map[int64][]overwrite{}
 	clear(s.acked)
+	s.rewrites = nil
 	s.writerToken = 0
 	s.readerToken = 0
 
@@ -307,6 +310,44 @@ func (s *simulation) count(method string, err error) {
 		outcome = "canceled"
 	}
 	s.outcomes[method+": "+outcome]++
+}
+
+// The outcomes of a release that rewrites its slot for a goroutine in the same client.
+const (
+	anyRewrite     = "slot rewritten"
+	movingRewrite  = "slot rewritten, under another lease"
+	batchedRewrite = "slot rewritten, in a batch"
+	unackedRewrite = "slot rewritten, without a response"
+)
+
+// countRewrite records the outcome if the commit of these events has rewritten l in that way.
+func (s *simulation) countRewrite(l *lockState, events []*mvccpb.Event) {
+	v := l.current
+	sameClient := v.previous != nil && v.previous.claimed() && s.ownerOf(v.previous) == s.ownerOf(v)
+	if !isSlot(l.name) || !sameClient || s.queueOf(l).dequeuedFor(v) {
+		return
+	}
+
+	s.rewrites = append(s.rewrites, v.revision)
+	s.outcomes[anyRewrite]++
+	if v.lease != v.previous.lease {
+		s.outcomes[movingRewrite]++
+	}
+	if len(events) > 1 {
+		s.outcomes[batchedRewrite]++
+	}
+}
+
+// countUnackedRewrites records the rewrites whose response never reached the client. It locks s.mu.
+func (s *simulation) countUnackedRewrites() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	for _, revision := range s.rewrites {
+		if !s.acked[revision] {
+			s.outcomes[unackedRewrite]++
+		}
+	}
 }
 
 func isContextErr(err error) bool {
