@@ -8,10 +8,12 @@ import (
 	"reflect"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // The values of the locks that the client under test and its rival hold.
@@ -29,6 +31,7 @@ type call struct {
 	rival acquire
 
 	noContext bool // the method takes no context, so only the client's timeout bounds it
+	racy      bool // its requests depend on the order in which goroutines run, so it has no fixed cost
 	use       func(u *use) error
 }
 
@@ -111,6 +114,8 @@ var calls = []call{
 
 	{name: "Client.Close during Do", noContext: true, use: closeDuringDo},
 	{name: "Client.Do during a shutdown", noContext: true, use: cancelDuringDo},
+
+	{name: "Semaphore.Do in a burst", racy: true, use: burstOfSlots},
 }
 
 // localMethods never talk to etcd, so they need no row in calls.
@@ -229,6 +234,34 @@ func holding(acquire func(*use) locker.Report) func(*use) error {
 func doAll(u *use) error {
 	names := []string{u.name, u.name + "2"}
 	return u.DoAll(u.ctx, names, ours, func(ctx context.Context, _ []int64) error { return u.work(ctx, 0) })
+}
+
+// burstOfSlots does the work in one slot, and then has several goroutines ask for the others at the
+// same moment. The first of them release their slots while the rest are still waiting.
+func burstOfSlots(u *use) error {
+	const size = 6
+	sem := u.Semaphore(u.name, size+1)
+
+	var inUse [size + 1]atomic.Bool
+	useSlot := func(_ context.Context, slot int, _ int64) error {
+		if inUse[slot].Swap(true) {
+			return fmt.Errorf("slot %d has two holders", slot)
+		}
+		time.Sleep(time.Millisecond)
+		inUse[slot].Store(false)
+		return nil
+	}
+
+	return sem.Do(u.ctx, ours, func(ctx context.Context, slot int, token int64) error {
+		inUse[slot].Store(true)
+		if err := u.work(ctx, token); err != nil {
+			return err
+		}
+
+		errs := make([]error, size)
+		syncutil.For(size, size, func(i int) { errs[i] = sem.Do(u.ctx, fmt.Sprint(ours, i), useSlot) })
+		return errors.Join(errs...)
+	})
 }
 
 func scheduleJob(u *use) error {

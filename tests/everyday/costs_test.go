@@ -48,7 +48,9 @@ func costs() []cost {
 	}
 
 	for _, c := range calls {
-		all = append(all, cost{name: c.name, measure: c.measure})
+		if !c.racy {
+			all = append(all, cost{name: c.name, measure: c.measure})
+		}
 	}
 	return all
 }
