@@ -16,10 +16,17 @@ import (
 
 // Earlier and current clients share a read-write lock, and a writer never overlaps with another
 // holder.
-func TestReaders(t *testing.T) {
+func TestReaders(t *testing.T) { runTogether(t, "readers") }
+
+// Earlier and current clients share a busy semaphore, in which the current ones rewrite their
+// slots. Every call is served, and no slot has two holders.
+func TestBusySemaphore(t *testing.T) { runTogether(t, "slots") }
+
+// runTogether runs a program with both versions at the same time, on the same name and file.
+func runTogether(t *testing.T, program string) {
 	t.Parallel()
-	current := build(t, programsDir(t), "./readers")
-	earlier := build(t, checkout(t, previous, "readers"), "./readers")
+	current := build(t, programsDir(t), "./"+program)
+	earlier := build(t, checkout(t, previous, program), "./"+program)
 	programs := []string{current, current, earlier}
 
 	name := etcdtest.NewName()
