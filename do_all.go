@@ -59,7 +59,7 @@ func (c Client) DoAll(ctx context.Context, names []string, value string, fn func
 	defer func() {
 		cancel()
 		unlockErr := all.unlock(held)
-		err = c.join(ctx, err, unlockErr, context.Cause(all.lost))
+		err = c.classifyErrors(ctx, err, unlockErr, context.Cause(all.lost))
 	}()
 	if err != nil {
 		return err

@@ -48,7 +48,7 @@ func (c Client) Lead(ctx context.Context, name, value string, fn func(ctx contex
 		}
 
 		err, unlockErr := r.callAndUnlock(ctx, fn)
-		return lostWhileOpen(unlockErr), r.result(ctx, err, unlockErr)
+		return lostWhileOpen(unlockErr), r.classifyErrors(ctx, err, unlockErr)
 	}
 	return c.lead(ctx, name, wait, work)
 }
