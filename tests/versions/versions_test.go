@@ -103,7 +103,7 @@ func startCluster(t *testing.T, members int, s server) *etcdtest.Cluster {
 }
 
 // TestTour and the examples pass with every server version.
-func TestClients(t *testing.T) {
+func TestTourAndExamples(t *testing.T) {
 	tests := filepath.Join(t.TempDir(), "locker.test")
 	output(t, filepath.Join("..", ".."), "go", "test", "-c", "-o", tests, ".")
 
