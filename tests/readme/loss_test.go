@@ -18,9 +18,12 @@ import (
 	"github.com/PumpkinSeed/locker/internal/memetcd"
 )
 
-// neverAcquire lists the examples that show a call being refused. Their only lock stands in for
-// another worker's.
-var neverAcquire = map[string]bool{"Example_errors": true, "ExampleClient_TryDo": true}
+// unaware lists the examples that finish before they can notice a loss, and why.
+var unaware = map[string]string{
+	"Example_errors":          "its only lock stands in for another worker's",
+	"ExampleClient_TryDo":     "the same",
+	"ExampleClient_Lock_quit": "a quit channel reports no result",
+}
 
 // An example that works under a lock doesn't exit with status 0 if it loses that lock. This skips
 // Lead, Schedule and Share, which acquire it again.
@@ -32,7 +35,7 @@ func TestExamples_Loss(t *testing.T) {
 	var names []string
 	for _, source := range sources {
 		for _, match := range example.FindAllStringSubmatch(source, -1) {
-			if worksUnderLock.MatchString(match[0]) && !neverAcquire[match[1]] {
+			if worksUnderLock.MatchString(match[0]) && unaware[match[1]] == "" {
 				names = append(names, match[1])
 			}
 		}
