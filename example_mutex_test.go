@@ -18,7 +18,7 @@ import (
 )
 
 // underMutex calls work while holding a concurrency.Mutex, as the old version of the service does.
-// If the Mutex is lost, it cancels the context passed to work, and returns an error.
+// If the Mutex's session is lost, it cancels the context passed to work, and returns an error.
 func underMutex(
 	ctx context.Context, etcd *clientv3.Client, name string, work func(ctx context.Context) error,
 ) (err error) {
