@@ -48,6 +48,9 @@ func (s *simulation) recoveryTime() time.Duration {
 	if s.quiet { // there was no storm
 		return 0
 	}
+	if s.deaf && s.bursts { // a try-lock may have spent most of its timeout behind lost responses
+		return s.timeout
+	}
 	if s.deaf { // these seeds lose responses, but never delay a message
 		return time.Second
 	}
