@@ -457,6 +457,12 @@ type txnHook func(ctx context.Context, txn *pb.TxnRequest, send func() error) er
 // newHookedClient returns a client whose transactions go through hook.
 func newHookedClient(t *testing.T, server *lockertest.Server, hook txnHook) locker.Client {
 	t.Helper()
+	return newHookedClientUntil(context.Background(), t, server, hook)
+}
+
+// newHookedClientUntil is like newHookedClient, but passes ctx to the constructor.
+func newHookedClientUntil(ctx context.Context, t *testing.T, server *lockertest.Server, hook txnHook) locker.Client {
+	t.Helper()
 	hookTxns := intercept(func(ctx context.Context, req any, send func() error) error {
 		if txn, ok := req.(*pb.TxnRequest); ok {
 			return hook(ctx, txn, send)
@@ -466,7 +472,7 @@ func newHookedClient(t *testing.T, server *lockertest.Server, hook txnHook) lock
 	config := server.Config()
 	config.DialOptions = append(config.DialOptions, hookTxns)
 
-	c, err := locker.NewFromClient(context.Background(), newEtcd(t, config), 15)
+	c, err := locker.NewFromClient(ctx, newEtcd(t, config), 15)
 	require.NoError(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
@@ -477,11 +483,14 @@ const roundTrip = 10 * time.Millisecond
 
 // newDistantClient returns a client whose transactions take half a roundTrip in each direction.
 func newDistantClient(t *testing.T, server *lockertest.Server) locker.Client {
-	return newHookedClient(t, server, func(_ context.Context, _ *pb.TxnRequest, send func() error) error {
-		time.Sleep(roundTrip / 2)
-		defer time.Sleep(roundTrip / 2)
-		return send()
-	})
+	return newHookedClient(t, server, fromADistance)
+}
+
+// fromADistance is the [txnHook] of a distant client.
+func fromADistance(_ context.Context, _ *pb.TxnRequest, send func() error) error {
+	time.Sleep(roundTrip / 2)
+	defer time.Sleep(roundTrip / 2)
+	return send()
 }
 
 // txnContains reports whether any branch of txn, however deeply nested, has a matching operation.

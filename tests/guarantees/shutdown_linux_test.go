@@ -18,8 +18,28 @@ import (
 	"github.com/PumpkinSeed/locker/internal/etcdtest"
 )
 
-// terminatedEnv has the name of the lock in the child process that TestTerminatedProcess signals.
+// terminatedEnv has the name of the lock in the child process that a test signals.
 const terminatedEnv = "LOCKER_TEST_TERMINATED"
+
+// toTerminate returns a command that runs the test t again, as the child process.
+func toTerminate(t *testing.T, name string) *exec.Cmd {
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$")
+	cmd.Env = append(os.Environ(), terminatedEnv+"="+name)
+	return cmd
+}
+
+// newTerminatedClient returns a context that SIGTERM cancels, and a client that it closes.
+func newTerminatedClient(t *testing.T, delay time.Duration) (context.Context, locker.Client) {
+	ctx, stop := signal.NotifyContext(context.Background(), unix.SIGTERM)
+	t.Cleanup(stop)
+
+	// The delay keeps a request that no call waits for from reaching etcd before the exit, and the
+	// TTL keeps expiry from hiding that.
+	const ttl = 600
+	c, err := locker.NewFromConfig(ctx, distantConfig(delay), ttl)
+	require.NoError(t, err)
+	return ctx, c
+}
 
 // stopping is the line that this process prints when its callback's context is done.
 const stopping = "stopping\n"
@@ -34,8 +54,7 @@ func TestTerminatedProcess(t *testing.T) {
 
 	t.Parallel()
 	name := etcdtest.NewName()
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestTerminatedProcess$")
-	cmd.Env = append(os.Environ(), terminatedEnv+"="+name)
+	cmd := toTerminate(t, name)
 	stdin, err := cmd.StdinPipe()
 	require.NoError(t, err)
 	stdout, err := cmd.StdoutPipe()
@@ -71,16 +90,8 @@ func TestTerminatedProcess(t *testing.T) {
 // workUntilTerminated runs a callback until it gets SIGTERM and its standard input is closed. It
 // then exits without calling Close.
 func workUntilTerminated(t *testing.T, name string) {
-	ctx, stop := signal.NotifyContext(context.Background(), unix.SIGTERM)
-	defer stop()
-
-	// The delay keeps a release that Do doesn't wait for from reaching etcd before the exit, and
-	// the TTL keeps expiry from hiding that.
-	const ttl = 600
-	c, err := locker.NewFromConfig(ctx, distantConfig(100*time.Millisecond), ttl)
-	require.NoError(t, err)
-
-	err = c.Do(ctx, name, "value", func(ctx context.Context, _ int64) error {
+	ctx, c := newTerminatedClient(t, 100*time.Millisecond)
+	err := c.Do(ctx, name, "value", func(ctx context.Context, _ int64) error {
 		fmt.Print(ready)
 		<-ctx.Done()
 		fmt.Print(stopping)
@@ -89,4 +100,31 @@ func workUntilTerminated(t *testing.T, name string) {
 	})
 	require.ErrorIs(t, err, locker.ErrClosed)
 	os.Exit(0) // TestMain would wait for the client's goroutines
+}
+
+// A standby that exits right after Lead has left the queue, so the next one takes over from the
+// leader.
+func TestTerminatedStandby(t *testing.T) {
+	if name := os.Getenv(terminatedEnv); name != "" {
+		ctx, c := newTerminatedClient(t, 10*time.Millisecond)
+		err := c.Lead(ctx, name, "value", func(context.Context, int64) error { return nil })
+		require.Error(t, err)
+		os.Exit(0) // TestMain would wait for the client's goroutines
+	}
+
+	t.Parallel()
+	name := etcdtest.NewName()
+	leader := newClient(t, machines, 5, 15)
+	held := mustLock(t, leader, name)
+
+	standby := toTerminate(t, name)
+	require.NoError(t, standby.Start())
+	t.Cleanup(func() { standby.Wait() }) // reaps the process after a failure
+	etcdtest.Receive(t, held.Contended())
+	turn := startWait(t, newClient(t, machines, 5, 15), name)
+
+	require.NoError(t, standby.Process.Signal(unix.SIGTERM))
+	require.NoError(t, standby.Wait())
+	require.NoError(t, held.Unlock())
+	require.True(t, etcdtest.Receive(t, turn).Held())
 }
