@@ -13,9 +13,11 @@ type place struct{ entered, removed int64 }
 
 // An entry is a version of a queue entry, from one put until the next change.
 type entry struct {
-	lease int64
-	value string
-	ended time.Time // zero while etcd has the entry
+	lease     int64
+	value     string
+	overwrote bool // the lease already had an entry
+	began     time.Time
+	ended     time.Time // zero while etcd has the entry
 }
 
 // queueOf returns the state that tracks l's queue. All semaphore slots share one queue.
@@ -51,20 +53,19 @@ func (s *simulation) dequeue(l *lockState, lease int64, kv *mvccpb.KeyValue) {
 
 // putEntry records that the entry of a lease was created or replaced.
 func (l *lockState) putEntry(lease int64, value []byte) {
-	l.endEntry(lease)
-	l.entries = append(l.entries, &entry{lease: lease, value: string(value)})
+	overwrote := l.endEntry(lease)
+	l.entries = append(l.entries, &entry{lease: lease, value: string(value), overwrote: overwrote, began: time.Now()})
 }
 
-// endEntry records that the entry of a lease is gone, if there was one.
-func (l *lockState) endEntry(lease int64) {
+// endEntry records that the entry of a lease is gone, and reports whether there was one.
+func (l *lockState) endEntry(lease int64) (existed bool) {
 	for _, e := range slices.Backward(l.entries) {
-		if e.lease == lease {
-			if e.ended.IsZero() {
-				e.ended = time.Now()
-			}
-			return
+		if e.lease == lease && e.ended.IsZero() {
+			e.ended = time.Now()
+			return true
 		}
 	}
+	return false
 }
 
 // dequeuedFor reports whether the commit that wrote v also deleted the queue entry of v's lease.

@@ -124,10 +124,12 @@ func (u *user) hadWaiter(h *hold) bool {
 	}
 
 	// A queue entry counts even if its caller has given up or crashed. So does the entry of h's own
-	// call under a lease that the client has lost, because it looks like anyone else's.
+	// call if it looks like another caller's: under a lease that the client has lost, or if a late
+	// request has written it over the entry of the client's next waiter.
 	return slices.ContainsFunc(q.entries, func(e *entry) bool {
 		sameCall := e.value == h.value || strings.HasSuffix(e.value, " "+h.value)
-		own := sameCall && e.lease == h.lease
+		tookAnothersPlace := e.overwrote && e.began.After(h.began)
+		own := sameCall && e.lease == h.lease && !tookAnothersPlace
 		return !own && e.fits(h) && reaches(e.ended, h.began)
 	})
 }
