@@ -120,7 +120,7 @@ func TestExplain_UserWithoutPassword(t *testing.T) {
 	reject := func(context.Context, string, any, any, *grpc.ClientConn, ...grpc.CallOption) error {
 		return status.Error(codes.Unknown, "auth: authentication failed, password was given for no password user")
 	}
-	err := Explain(t.Context(), "Authenticate", nil, &pb.AuthenticateResponse{}, nil, reject)
+	err := Explain(t.Context(), "Authenticate", &pb.AuthenticateRequest{}, &pb.AuthenticateResponse{}, nil, reject)
 	require.ErrorIs(t, err, rpctypes.ErrAuthFailed)
 	require.False(t, failure.Classify(err).Transient)
 }
