@@ -23,9 +23,13 @@ func (u *user) useSemaphore() {
 	value := u.value()
 	if oneIn(u.rand, u.client.tries) {
 		u.trySlot(sem, names, value+impatient)
-	} else {
-		u.awaitSlot(sem, names, value)
+		return
 	}
+
+	if u.sameValues { // only the slot count then tells the client's waiters apart
+		value = u.client.name
+	}
+	u.awaitSlot(sem, names, value)
 }
 
 // trySlot acquires a slot with Lock or TryDo, which don't wait.
@@ -79,6 +83,7 @@ func (u *user) awaitSlot(sem locker.Semaphore, names []string, value string) {
 }
 
 func (f *callback) runWithSlot(ctx context.Context, slot int, token int64) error {
+	f.checkSlotInRange(slot, f.slotCount)
 	f.name = slotName(slot)
 	return f.run(ctx, token)
 }
