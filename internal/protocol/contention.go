@@ -118,7 +118,7 @@ func (c *Client) hasWaiter(ctx context.Context, h *holds.Hold, prefix string, re
 
 // waitsFor reports whether a queue entry belongs to a client that could be given h's lock.
 func (c *Client) waitsFor(h *holds.Hold, entry *mvccpb.KeyValue) bool {
-	if isSlot(h.Name) {
+	if keys.IsSlot(h.Name) {
 		if _, fits := keys.SlotFor(h.Name, entry); !fits {
 			return false // the slot's number is beyond the waiter's slot count
 		}
