@@ -58,7 +58,7 @@ func rulesOf(version string) (rules, error) {
 		nestedQuota:           since(never, 33, 14, 1),
 		fullWatchPermissions:  since(never, 33, 14, 1),
 		specificWatchErrors:   minor > 4,
-		alarmSkipsPermissions: minor < 6,
+		alarmSkipsPermissions: !since(never, 36, 0, 0),
 		keysHaveNoLease:       since(never, never, never, 0),
 	}, nil
 }
