@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/show"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/terminal"
 	"github.com/PumpkinSeed/locker/internal/etcd"
@@ -78,13 +79,13 @@ func nameOf(key string) (name string, isJob bool) {
 	return name, isJob
 }
 
-// Hint extends the error for a free lock to mention a semaphore with the same name, or else locks
-// with similar names.
+// Hint returns the error for a name that no lock has. If a semaphore with that name is in use, the
+// error says so. Otherwise it is notFound, extended with the locks that have similar names.
 func Hint(c *connect.Conn, name string, notFound error) error {
 	slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name))
 	if len(slots)+len(waiters) > 0 {
-		return fmt.Errorf("%w; to list the slots of the semaphore with this name, run: %s",
-			notFound, c.Command("list", name))
+		text := fmt.Sprintf("%s is a semaphore; to list its slots, run: %s", show.Text(name), c.Command("list", name))
+		return exit.Failure{Status: exit.NotFound, Text: text}
 	}
 	return fmt.Errorf("%w%s", notFound, Similar(c, name))
 }
