@@ -19,6 +19,10 @@ import (
 
 // underMutex calls work while holding a concurrency.Mutex, as the old version of the service does.
 // If the Mutex's session is lost, it cancels the context passed to work, and returns an error.
+//
+// It has two limits of the Mutex. It doesn't notice if someone deletes the Mutex's key, so work
+// continues. And in an etcd outage, it can block for 30 s or more even if ctx is done, because the
+// requests that create and close the session, or that abandon a wait, don't use ctx.
 func underMutex(
 	ctx context.Context, etcd *clientv3.Client, name string, work func(ctx context.Context) error,
 ) (err error) {
@@ -28,7 +32,8 @@ func underMutex(
 		return err
 	}
 
-	errLost := errors.New("lost the Mutex: its session has expired")
+	// A loss isn't certain: Close also finds no lease if it has to resend its request.
+	errLost := errors.New("may have lost the Mutex: its lease is gone or could not be renewed")
 	ctx, cancel := context.WithCancelCause(ctx)
 	go func() {
 		<-session.Done() // the lease expired, or session.Close was called
@@ -37,7 +42,7 @@ func underMutex(
 
 	defer func() {
 		interrupted := context.Cause(ctx) == errLost
-		closeErr := session.Close() // releases the Mutex, and reveals a loss since the last keepalive
+		closeErr := session.Close() // releases the Mutex, and reveals a lease that has just expired
 		if interrupted || errors.Is(closeErr, rpctypes.ErrLeaseNotFound) {
 			err = errLost // nil or context.Canceled would pass for success or a shutdown
 		}
