@@ -63,7 +63,10 @@ func ExampleNew() {
 	defer client.Close()
 	registry.MustRegister(metrics.Collector(client))
 
-	client.Lock("orders/7", "worker 7", nil)
+	report := client.Lock("orders/7", "worker 7", nil) // stands in for the service's own locks
+	if report.Err != nil {
+		log.Panic(report.Err)
+	}
 
 	// A service would serve this handler at /metrics.
 	handler := promhttp.HandlerFor(registry, promhttp.HandlerOpts{})
