@@ -83,3 +83,12 @@ func TestBusy_AfterAStall(t *testing.T) {
 	})
 	require.Greater(t, s.capacityUsed, 0.85)
 }
+
+// A call that times out on an overloaded semaphore doesn't blame etcd.
+func TestBusy_TimeoutsAreDenials(t *testing.T) {
+	s := api{slots: 100, wait: 100 * time.Millisecond, period: 2 * time.Second}.mean(t, 3 /* runs */, func(a *api) service {
+		return a.serve(a.connect(1, apiRoundTrip), 1.5*a.capacity())
+	})
+	require.Less(t, s.served, 0.7)
+	require.Zero(t, s.blamedEtcd)
+}
