@@ -92,3 +92,61 @@ func TestBusy_TimeoutsAreDenials(t *testing.T) {
 	require.Less(t, s.served, 0.7)
 	require.Zero(t, s.blamedEtcd)
 }
+
+// A batch that needs most of its limit is served to the end. No call is passed over while it still
+// has time for a write.
+func TestBusy_BatchUsesItsTime(t *testing.T) {
+	setup := api{slots: 10, work: 10 * time.Millisecond, wait: 300 * time.Millisecond}
+	s := setup.mean(t, 4 /* runs */, func(a *api) service {
+		return a.fanOut(a.connect(1, 30*time.Millisecond)[0], 30 /* calls */)
+	})
+	require.Equal(t, 1.0, s.served)
+}
+
+// The backlog from a stall of etcd doesn't last, although its first waiter is always about to time
+// out.
+func TestBusy_AfterEtcdStalls(t *testing.T) {
+	const stall, recovery = time.Second, 2 * time.Second
+	setup := api{
+		slots:      100,
+		work:       200 * time.Millisecond,
+		wait:       100 * time.Millisecond,
+		commitTime: 15*time.Millisecond - apiRoundTrip,
+		stalls:     true,
+	}
+
+	s := setup.mean(t, 2 /* runs */, func(a *api) service {
+		replica := a.connect(1, apiRoundTrip)
+		rate := 0.4 * a.capacity()
+
+		before, after := a.newTraffic(do), a.newTraffic(do)
+		defer before.finish()
+		time.AfterFunc(time.Second, func() { a.links[0].Freeze(stall) })
+		before.arrive(replica, rate, time.Second+stall+recovery)
+		after.arrive(replica, rate, 2*time.Second)
+		return after.finish()
+	})
+	require.GreaterOrEqual(t, s.served, 0.95)
+}
+
+// Calls with short work and a limit of a few writes keep being served. With 16 slots or more, that
+// depends on releases rewriting their slots while the agent reads for a burst.
+func TestBusy_ShortLimits(t *testing.T) {
+	for _, c := range []struct {
+		slots int
+		wait  time.Duration
+		want  float64
+	}{
+		{8, 30 * time.Millisecond, 0.6},
+		{16, 40 * time.Millisecond, 0.99},
+		{20, 40 * time.Millisecond, 0.99},
+	} {
+		t.Run(fmt.Sprint(c.slots, " slots"), func(t *testing.T) {
+			setup := api{slots: c.slots, work: 5 * time.Millisecond, wait: c.wait, period: 4 * time.Second}
+			s := setup.mean(t, 3 /* runs */, func(a *api) service {
+				return a.serve(a.connect(1, apiRoundTrip), 500 /* calls per second */)
+			})
+			require.GreaterOrEqual(t, s.served, c.want)
+		})
+	}
+}

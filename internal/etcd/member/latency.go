@@ -176,6 +176,13 @@ func (r *responseTracker) Unresponsive(since time.Time) bool {
 	return silence > delayFor(usual)
 }
 
+// Latency returns how long a request usually takes, or 0 until one has succeeded.
+func (r *responseTracker) Latency() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.latency
+}
+
 // Delay returns a generous estimate of how long a request takes: four times the usual latency, and
 // at least 25 ms.
 func (r *responseTracker) Delay() time.Duration {
