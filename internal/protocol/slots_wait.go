@@ -38,12 +38,16 @@ func (s slots) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e
 		}
 	}
 
-	// Start with the slot that this client acquired last time, so that clients don't collide when
-	// there are enough slots for all. Don't pick a slot from e's watches, because they may lag
-	// behind this client's last release.
-	from := int(s.lastSlot.Load())
+	from := s.startBurst(limit, r, want.Slots)
+	if from == noSlot {
+		// Start with the slot that this client acquired last time, so that clients don't collide
+		// when there are enough slots for all. Don't pick a slot from e's watches, because they may
+		// lag behind this client's last release.
+		from = int(s.lastSlot.Load())
+	}
 
 	res := s.acquireFree(limit, r, want, from)
+	s.burst.attempts.Wait() // a withdrawal lasts only as long as the agent is busy
 	r.SetTrying(false)
 	res.obstacle = holds.Obstacle{Taken: true} // used only if the outcome is blocked
 	return res

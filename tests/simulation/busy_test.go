@@ -150,3 +150,21 @@ func TestBusy_ShortLimits(t *testing.T) {
 		})
 	}
 }
+
+// Simultaneous calls get the free slots within a few writes, even if no call releases one.
+func TestBusy_Burst(t *testing.T) {
+	for _, c := range []struct {
+		calls, slots int
+		within       time.Duration
+	}{
+		{80, 200, 100 * time.Millisecond},
+		{700, 1000, 200 * time.Millisecond},
+	} {
+		t.Run(fmt.Sprintf("%d calls, %d slots", c.calls, c.slots), func(t *testing.T) {
+			s := api{slots: c.slots, work: time.Second, wait: c.within}.mean(t, 2 /* runs */, func(a *api) service {
+				return a.fanOut(a.connect(1, apiRoundTrip)[0], c.calls)
+			})
+			require.Equal(t, 1.0, s.served)
+		})
+	}
+}
