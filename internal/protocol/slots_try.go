@@ -7,6 +7,7 @@ import (
 
 	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/holds"
+	"github.com/PumpkinSeed/locker/internal/keys"
 )
 
 // LockSlot acquires a free slot of a semaphore. name is the name of the semaphore's queue. LockSlot
@@ -33,8 +34,9 @@ const waitsForAnySlot = 2
 
 // tryLock acquires a free slot for a caller that doesn't queue.
 //
-// The outcome is blocked if the semaphore has waiters, if every slot was seen to be held at some
-// point during the call, or if other clients keep getting to the free slots first.
+// The outcome is blocked if a client is queued, if every slot was seen to be held at some point
+// during the call or is left to a waiter in this client, or if other clients keep getting to the
+// free slots first.
 func (s slots) tryLock(limit etcd.Limit, value string, slotCount int) result {
 	search := s.newSearch(slotCount, 0 /* from */)
 	var raceUntil time.Time
@@ -51,8 +53,16 @@ func (s slots) tryLock(limit etcd.Limit, value string, slotCount int) result {
 			search.free = free
 		}
 
-		reservation, slot, pending := s.reserveFree(search.free, search.from)
+		usable := search.free
+		if waits <= waitsForAnySlot { // after that, the list has only usable slots
+			usable = s.unwanted(usable, slotCount)
+		}
+
+		reservation, slot, pending := s.reserveFree(usable, search.from)
 		if slot == noSlot && len(pending) == 0 {
+			if yielded := len(usable) < len(search.free); yielded && search.isGuessing() {
+				return s.yieldToBacklog(limit)
+			}
 			return result{outcome: blocked}
 		}
 		if slot == noSlot {
@@ -91,6 +101,34 @@ func (s slots) tryLock(limit etcd.Limit, value string, slotCount int) result {
 		}
 		search.retryWith(free, slot, res.obstacle)
 	}
+}
+
+// backlogDivisor caps the slots that a try-lock leaves to the waiters in its client at a quarter of
+// all slots, because a backlog can last however many are free.
+const backlogDivisor = 4
+
+// unwanted returns the free slots that a try-lock may take. It leaves one for each goroutine that
+// is lined up behind the first waiter, because those aren't in etcd's queue.
+func (s slots) unwanted(free []int, slotCount int) []int {
+	waiters := s.names.Backlog(s.name, slotCount/backlogDivisor)
+	for waiters > 0 && len(free) > 0 {
+		last := free[len(free)-1]
+		free = free[:len(free)-1]
+		if s.names.Status(keys.Slot(s.name, last)).State == holds.Free { // the list may be stale
+			waiters--
+		}
+	}
+	return free
+}
+
+// yieldToBacklog returns the result of a try-lock that leaves the free slots to the waiters in its
+// client, and hasn't heard from etcd. The backlog may be due to an outage, which it must not hide.
+func (s slots) yieldToBacklog(limit etcd.Limit) result {
+	_, _, err := s.etcd.Read(limit, keys.Slot(s.name, 0))
+	if err != nil {
+		return failure(nil /* lease */, err)
+	}
+	return result{outcome: blocked}
 }
 
 // awaitPending waits for the attempts on the pending slots, and returns the numbers of the slots

@@ -4,9 +4,12 @@ import (
 	"fmt"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker"
 )
 
 // Below its capacity, a semaphore serves every call, however few replicas make them. A busy replica
@@ -167,4 +170,74 @@ func TestBusy_Burst(t *testing.T) {
 			require.Equal(t, 1.0, s.served)
 		})
 	}
+}
+
+// Try-locks don't take the slots that the waits in their own client need.
+func TestBusy_TryLocksYield(t *testing.T) {
+	setup := api{slots: 100, work: 200 * time.Millisecond, wait: 500 * time.Millisecond, period: 4 * time.Second}
+	s := setup.mean(t, 2 /* runs */, func(a *api) service {
+		replica := a.connect(1, apiRoundTrip)
+		tries := a.newTraffic(tryDo)
+		tries.running.Go(func() { tries.arrive(replica, a.capacity(), a.wait+a.period) })
+		defer func() { require.Zero(a.t, tries.finish().blamedEtcd) }()
+
+		return a.serve(replica, 0.7*a.capacity())
+	})
+	require.Equal(t, 1.0, s.served)
+}
+
+// Try-locks still run beside their own client's waits. At a light load they all do, and a worker
+// pool whose backlog never ends doesn't shut them out.
+func TestBusy_TryLocksStillRun(t *testing.T) {
+	const duration = 4 * time.Second
+	tryBeside := func(t *testing.T, slots int, startWaits func(*traffic, []locker.Client)) service {
+		return api{slots: slots, work: 20 * time.Millisecond}.mean(t, 2 /* runs */, func(a *api) service {
+			replica := a.connect(1, apiRoundTrip)
+			waits, tries := a.newTraffic(do), a.newTraffic(tryDo)
+			defer waits.finish()
+
+			startWaits(waits, replica)
+			tries.arrive(replica, 20 /* calls per second */, duration)
+			return tries.finish()
+		})
+	}
+
+	t.Run("at a light load", func(t *testing.T) {
+		s := tryBeside(t, 10 /* slots */, func(waits *traffic, replica []locker.Client) {
+			waits.running.Go(func() { waits.arrive(replica, 0.1*waits.capacity(), duration) })
+		})
+		require.Equal(t, 1.0, s.served)
+	})
+	t.Run("beside a pool", func(t *testing.T) {
+		s := tryBeside(t, 10 /* slots */, func(waits *traffic, replica []locker.Client) {
+			until := time.Now().Add(duration)
+			for range 20 {
+				waits.running.Go(func() {
+					for time.Now().Before(until) {
+						waits.call(replica[0])
+					}
+				})
+			}
+		})
+		require.GreaterOrEqual(t, s.served, 0.3)
+	})
+}
+
+// A backlog doesn't make try-locks read every slot, after which they would race for the same ones
+// until their deadline.
+func TestBusy_TryLocksBesideABurst(t *testing.T) {
+	s := api{slots: 1000, work: time.Second}.mean(t, 2 /* runs */, func(a *api) service {
+		replica := a.connect(1, apiRoundTrip)[0]
+		for range a.slots / 2 {
+			require.True(a.t, replica.Semaphore("api", a.slots).Lock(a.t.Context(), "held").Held())
+		}
+
+		waits, tries := a.newTraffic(do), a.newTraffic(tryDo)
+		defer waits.finish()
+		waits.burst(replica, 200 /* calls */)
+		synctest.Wait()
+		tries.burst(replica.WaitAtMost(250*time.Millisecond), 200 /* calls */)
+		return tries.finish()
+	})
+	require.Zero(t, s.blamedEtcd)
 }
