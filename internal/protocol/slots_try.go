@@ -18,8 +18,13 @@ func (c *Client) LockSlot(outer context.Context, name, value string, slotCount i
 	limit := c.etcd.Within(ctx)
 	calledAt := time.Now()
 
+	deadline := limit.Deadline // which doesn't reflect the caller's
+	if own, ok := outer.Deadline(); ok && own.Before(deadline) {
+		deadline = own
+	}
+
 	s := slots{Client: c, name: name}
-	res := s.tryLock(limit, value, slotCount)
+	res := s.tryLock(limit, deadline, value, slotCount)
 	if res.outcome != acquired {
 		return nil, res.err
 	}
@@ -32,12 +37,12 @@ func (c *Client) LockSlot(outer context.Context, name, value string, slotCount i
 // most refusals if the slots are held only briefly.
 const waitsForAnySlot = 2
 
-// tryLock acquires a free slot for a caller that doesn't queue.
+// tryLock acquires a free slot for a caller that doesn't queue, and times out at the deadline.
 //
 // The outcome is blocked if a client is queued, if every slot was seen to be held at some point
 // during the call or is left to a waiter in this client, or if other clients keep getting to the
 // free slots first.
-func (s slots) tryLock(limit etcd.Limit, value string, slotCount int) result {
+func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotCount int) result {
 	search := s.newSearch(slotCount, 0 /* from */)
 	var raceUntil time.Time
 	waits := 0 // for other goroutines' attempts
@@ -89,7 +94,7 @@ func (s slots) tryLock(limit etcd.Limit, value string, slotCount int) result {
 		// A try-lock can't queue, but must not time out and blame etcd, so it uses half of its time.
 		// That counts from the first response, because calls that a stall has held up all race at once.
 		if search.isGuessing() {
-			raceUntil = time.Now().Add(time.Until(limit.Deadline) / 2)
+			raceUntil = time.Now().Add(time.Until(deadline) / 2)
 		}
 		if search.isOutraced(raceUntil) {
 			return result{outcome: blocked}

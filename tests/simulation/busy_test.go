@@ -241,3 +241,17 @@ func TestBusy_TryLocksBesideABurst(t *testing.T) {
 	})
 	require.Zero(t, s.blamedEtcd)
 }
+
+// A try-lock that keeps losing races to a closer replica gives up before its context's deadline.
+func TestBusy_DistantTryLock(t *testing.T) {
+	s := api{slots: 100, period: 4 * time.Second}.mean(t, 1 /* run */, func(a *api) service {
+		near, far := a.connect(1, 4*time.Millisecond), a.connect(1, 60*time.Millisecond)
+
+		waits, tries := a.newTraffic(do), a.newTraffic(tryDo)
+		waits.running.Go(func() { waits.arrive(near, 0.9*a.capacity(), a.period) })
+		defer waits.finish()
+		tries.arrive(far, 15 /* calls per second */, a.period)
+		return tries.finish()
+	})
+	require.Zero(t, s.blamedEtcd)
+}
