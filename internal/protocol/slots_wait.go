@@ -114,7 +114,8 @@ const (
 func (s slots) awaitEmptyQueue(
 	limit etcd.Limit, r holds.Reservation, slotCount int, lease *etcd.Lease,
 ) ([]int, error) {
-	began := time.Now()
+	// If the limit ran out, the agent would start over instead of joining the queue.
+	drainUntil := time.Now().Add(min(maxDraining, s.etcd.Timeout/2))
 	var previous *mvccpb.KeyValue // the first entry before the last pause
 
 	for pauses := 0; ; pauses++ {
@@ -125,7 +126,8 @@ func (s slots) awaitEmptyQueue(
 
 		moving := firstEntry.CreateRevision != previous.GetCreateRevision()
 		_, usable := keys.SlotFor(keys.Slot(s.name, free[0]), firstEntry)
-		draining := moving && usable && time.Since(began) < maxDraining
+		_, wanted := s.names.FirstWant(s.name) // a call that has given up waits for the agent
+		draining := moving && usable && wanted && time.Now().Before(drainUntil)
 		if pauses >= maxPauses && !draining {
 			return nil, nil
 		}
