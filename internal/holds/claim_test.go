@@ -2,6 +2,7 @@ package holds
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -59,4 +60,54 @@ func TestClaim_WaiterLeaves(t *testing.T) {
 		require.Zero(t, f.Counts.Waiting.Load())
 		f.requireEmpty()
 	})
+}
+
+// A claimed waiter gets no slot whose lease is lost, and none once the client is closing.
+func TestGiveClaimed_TooLate(t *testing.T) {
+	for name, spoil := range map[string]func(*fixture){
+		"lease lost": func(f *fixture) { f.lease.Lose(ErrLost) },
+		"closing":    func(f *fixture) { f.close(ErrClosed) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			run(t, func(t *testing.T, f *fixture) {
+				f.reserve("queue")
+				f.reserved("queue").SetTrying(true)
+				f.joinSlots("first", time.Hour)
+				second := f.joinSlots("second", time.Hour)
+				f.Claim("queue", 0)
+				f.reserve("slot")
+
+				spoil(f)
+				require.False(t, f.grant("slot").GiveClaimed("queue", second))
+				require.Empty(t, second.Outcome)
+				require.True(t, f.Leave("queue", second), "it is waiting again")
+			})
+		})
+	}
+}
+
+// A waiter loses a tenth of a short limit to the margin. With several slots it loses about a write
+// instead, but no more than half.
+func TestAboutToTimeOut(t *testing.T) {
+	const ms = time.Millisecond
+	pace := Pace{Usual: 15 * ms, Generous: 60 * ms}
+
+	for _, test := range []struct {
+		slots         int
+		limit, margin time.Duration
+	}{
+		{0, 100 * ms, 10 * ms},
+		{1, 100 * ms, 10 * ms},
+		{2, 100 * ms, 20 * ms},
+		{2, 30 * ms, 15 * ms},
+		{2, time.Second, 60 * ms},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := &Waiter{want: Want{Slots: test.slots}, calledAt: time.Now(), limit: test.limit}
+			time.Sleep(test.limit - test.margin)
+			require.False(t, w.aboutToTimeOutLocked(pace), "%+v", test)
+			time.Sleep(time.Microsecond)
+			require.True(t, w.aboutToTimeOutLocked(pace), "%+v", test)
+		})
+	}
 }

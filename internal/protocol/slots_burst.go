@@ -12,7 +12,7 @@ import (
 
 // The agent serves one waiter per write, so a burst of calls would wait a long time for slots that
 // are free. If enough goroutines are lined up behind the first, it therefore reads the slots, and
-// tries some for them too. Those attempts share a group commit.
+// tries one for each of them at the same time.
 const (
 	// minBurst is how many goroutines make that read worthwhile.
 	minBurst = 4
