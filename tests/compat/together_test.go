@@ -18,8 +18,8 @@ import (
 // holder.
 func TestReaders(t *testing.T) { runTogether(t, "readers") }
 
-// Earlier and current clients share a busy semaphore, in which the current ones rewrite their
-// slots. Every call is served, and no slot has two holders.
+// Earlier and current clients share a busy semaphore, in which the current ones acquire several
+// slots at once. Every call is served, and no slot has two holders.
 func TestBusySemaphore(t *testing.T) { runTogether(t, "slots") }
 
 // runTogether runs a program with both versions at the same time, on the same name and file.

@@ -115,7 +115,8 @@ var calls = []call{
 	{name: "Client.Close during Do", noContext: true, use: closeDuringDo},
 	{name: "Client.Do during a shutdown", noContext: true, use: cancelDuringDo},
 
-	{name: "Semaphore.Do in a burst", racy: true, use: burstOfSlots},
+	{name: "Semaphore.Do in a burst", racy: true, use: burstOfSlots(6 /* calls */, 7 /* slots */)},
+	{name: "Semaphore.Do in a fan-out", racy: true, use: burstOfSlots(20 /* calls */, 64 /* slots */)},
 }
 
 // localMethods never talk to etcd, so they need no row in calls.
@@ -236,32 +237,34 @@ func doAll(u *use) error {
 	return u.DoAll(u.ctx, names, ours, func(ctx context.Context, _ []int64) error { return u.work(ctx, 0) })
 }
 
-// burstOfSlots does the work in one slot, and then has several goroutines ask for the others at the
-// same moment. The first of them release their slots while the rest are still waiting.
-func burstOfSlots(u *use) error {
-	const size = 6
-	sem := u.Semaphore(u.name, size+1)
+// burstOfSlots returns a call that does the work in one slot, and then has several goroutines ask
+// for others at the same moment. The first of them release their slots while the rest are still
+// waiting. With 16 slots or more, the client acquires several at once.
+func burstOfSlots(calls, slots int) func(*use) error {
+	return func(u *use) error {
+		sem := u.Semaphore(u.name, slots)
 
-	var inUse [size + 1]atomic.Bool
-	useSlot := func(_ context.Context, slot int, _ int64) error {
-		if inUse[slot].Swap(true) {
-			return fmt.Errorf("slot %d has two holders", slot)
+		inUse := make([]atomic.Bool, slots)
+		useSlot := func(_ context.Context, slot int, _ int64) error {
+			if inUse[slot].Swap(true) {
+				return fmt.Errorf("slot %d has two holders", slot)
+			}
+			time.Sleep(time.Millisecond)
+			inUse[slot].Store(false)
+			return nil
 		}
-		time.Sleep(time.Millisecond)
-		inUse[slot].Store(false)
-		return nil
+
+		return sem.Do(u.ctx, ours, func(ctx context.Context, slot int, token int64) error {
+			inUse[slot].Store(true)
+			if err := u.work(ctx, token); err != nil {
+				return err
+			}
+
+			errs := make([]error, calls)
+			syncutil.For(calls, calls, func(i int) { errs[i] = sem.Do(u.ctx, fmt.Sprint(ours, i), useSlot) })
+			return errors.Join(errs...)
+		})
 	}
-
-	return sem.Do(u.ctx, ours, func(ctx context.Context, slot int, token int64) error {
-		inUse[slot].Store(true)
-		if err := u.work(ctx, token); err != nil {
-			return err
-		}
-
-		errs := make([]error, size)
-		syncutil.For(size, size, func(i int) { errs[i] = sem.Do(u.ctx, fmt.Sprint(ours, i), useSlot) })
-		return errors.Join(errs...)
-	})
 }
 
 func scheduleJob(u *use) error {

@@ -132,8 +132,8 @@ func TestBusy_AfterEtcdStalls(t *testing.T) {
 	require.GreaterOrEqual(t, s.served, 0.95)
 }
 
-// Calls with short work and a limit of a few writes keep being served. With 16 slots or more, that
-// depends on releases rewriting their slots while the agent reads for a burst.
+// Calls with short work and a limit of a few writes keep being served, with or without enough slots
+// for a burst.
 func TestBusy_ShortLimits(t *testing.T) {
 	for _, c := range []struct {
 		slots int
@@ -223,8 +223,7 @@ func TestBusy_TryLocksStillRun(t *testing.T) {
 	})
 }
 
-// A backlog doesn't make try-locks read every slot, after which they would race for the same ones
-// until their deadline.
+// Try-locks beside a large backlog finish before their deadline.
 func TestBusy_TryLocksBesideABurst(t *testing.T) {
 	s := api{slots: 1000, work: time.Second}.mean(t, 2 /* runs */, func(a *api) service {
 		replica := a.connect(1, apiRoundTrip)[0]

@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"fmt"
+	"strconv"
 	"strings"
 )
 
@@ -56,9 +57,12 @@ func slotNames(n int) []string {
 
 func isSlot(name string) bool { return strings.HasPrefix(name, slotQueue+"/#") }
 
-// slotBelow reports whether a caller with this slot count can use the named slot. Comparing the
-// names works because there are fewer than ten slots.
-func slotBelow(name string, count int) bool { return name < slotName(count) }
+// slotBelow reports whether a caller with this slot count can use the named slot.
+func slotBelow(name string, count int) bool {
+	_, number, _ := strings.Cut(name, "#")
+	slot, _ := strconv.Atoi(number)
+	return slot < count
+}
 
 func isReader(key string) bool { return strings.HasPrefix(key, readers) }
 

@@ -61,7 +61,7 @@ type model struct {
 	inspections int            // how often inspect has found the simulation settled
 	handoffs    int64          // how often a lock has gone to a different client
 	outcomes    map[string]int // how often each call had each outcome
-	rewrites    []int64        // the revisions at which a release rewrote its slot, since any restore
+	slotWrites  []slotWrite    // the rewrites and the attempts of bursts since any restore
 }
 
 func newModel() model {
@@ -167,6 +167,7 @@ func (s *simulation) committed(events []*mvccpb.Event, leaseEnded bool) {
 			s.checkHandoff(l)
 			s.checkOrder(l)
 			s.countRewrite(l, events)
+			s.countBurst(l)
 		}
 	}
 }
@@ -250,7 +251,7 @@ func (s *simulation) forget() {
 	s.leases = map[string]int64{}
 	s.overwrites = map[int64][]overwrite{}
 	clear(s.acked)
-	s.rewrites = nil
+	s.slotWrites = nil
 	s.writerToken = 0
 	s.readerToken = 0
 
@@ -328,7 +329,7 @@ func (s *simulation) countRewrite(l *lockState, events []*mvccpb.Event) {
 		return
 	}
 
-	s.rewrites = append(s.rewrites, v.revision)
+	s.slotWrites = append(s.slotWrites, slotWrite{v.revision, unackedRewrite})
 	s.outcomes[anyRewrite]++
 	if v.lease != v.previous.lease {
 		s.outcomes[movingRewrite]++
@@ -338,14 +339,45 @@ func (s *simulation) countRewrite(l *lockState, events []*mvccpb.Event) {
 	}
 }
 
-// countUnackedRewrites records the rewrites whose response never reached the client. It locks s.mu.
-func (s *simulation) countUnackedRewrites() {
+// The outcomes of an attempt for a free slot that a burst makes beside its agent's own.
+const (
+	burstAttempt        = "slot acquired in a burst"
+	unackedBurstAttempt = "slot acquired in a burst, without a response"
+)
+
+// countBurst records the outcome if a burst has written l. Only a burst, or rarely a late request,
+// writes two free slots for a client's waits with no time for a response in between.
+func (s *simulation) countBurst(l *lockState) {
+	isForWait := func(v *version) bool { return v != nil && v.previous == nil && !isTry(v.value) }
+	v := l.current
+	if !s.bursts || !isForWait(v) {
+		return
+	}
+
+	for _, other := range s.locks {
+		w := other.current
+		if other != l && isForWait(w) && w.lease == v.lease && time.Since(w.began) <= maxJitter {
+			s.slotWrites = append(s.slotWrites, slotWrite{v.revision, unackedBurstAttempt})
+			s.outcomes[burstAttempt]++
+			return
+		}
+	}
+}
+
+// A slotWrite is a commit that has a special outcome if its response never reaches the client.
+type slotWrite struct {
+	revision int64
+	unacked  string
+}
+
+// countUnacked records the outcomes of the slotWrites. It locks s.mu.
+func (s *simulation) countUnacked() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
-	for _, revision := range s.rewrites {
-		if !s.acked[revision] {
-			s.outcomes[unackedRewrite]++
+	for _, w := range s.slotWrites {
+		if !s.acked[w.revision] {
+			s.outcomes[w.unacked]++
 		}
 	}
 }
