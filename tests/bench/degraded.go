@@ -102,11 +102,7 @@ func lockerCaller(config clientv3.Config) caller {
 
 // mutexCaller gives each request the same 5 s that locker does by default.
 func mutexCaller(config clientv3.Config) caller {
-	cli, err := clientv3.New(config)
-	check(err)
-	session, err := concurrency.NewSession(cli, concurrency.WithTTL(ttl))
-	check(err)
-
+	session := newSession(config)
 	within := func(request func(context.Context) error) error {
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
@@ -119,7 +115,7 @@ func mutexCaller(config clientv3.Config) caller {
 		}
 		return within(m.Unlock)
 	}
-	return caller{call: call, close: cli.Close}
+	return caller{call: call, close: session.Client().Close}
 }
 
 // withoutKeepalives is like mutexCaller, but turns gRPC keepalives off, which is clientv3's

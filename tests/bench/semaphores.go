@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/PumpkinSeed/locker"
+	"github.com/PumpkinSeed/locker/internal/syncutil"
 )
 
 // The load on a busy semaphore.
@@ -21,9 +22,16 @@ const (
 	overload = 1.5                    // the rate of calls, as a multiple of the capacity
 )
 
-// semaphores measures how much of its capacity an overloaded semaphore uses. The capacity is one
-// call per slot in every slotTime.
+// semaphores prints the tables for an overload and for a fan-out.
 func semaphores() {
+	overloads()
+	fmt.Println()
+	fanOuts()
+}
+
+// overloads measures how much of its capacity an overloaded semaphore uses. The capacity is one
+// call per slot in every slotTime.
+func overloads() {
 	header("cluster", "slots", "replicas", "share of the capacity", "proposals per call")
 	onClusters(func(cluster string, etcd clientv3.Config) {
 		for _, slots := range []int{4, 100} {
@@ -94,4 +102,36 @@ func overloadSemaphore(etcd clientv3.Config, replicas []locker.Client, slots int
 
 	proposals := usageOf(etcd).proposals - before.proposals
 	return float64(measured.Load()) / length.Seconds() / capacity, proposals / float64(served.Load())
+}
+
+// fanOuts measures how long simultaneous calls take to get free slots. The baseline is try-locks,
+// which each send their own request.
+func fanOuts() {
+	header("cluster", "calls", "slots", "`LockWait`, ms", "`Lock`, ms")
+	onClusters(func(cluster string, etcd clientv3.Config) {
+		client := newLocker(etcd)
+		for _, c := range []struct{ calls, slots int }{{80, 200}, {700, 1000}} {
+			var waits, tries []float64
+			for range fullOrQuick(9, 1) {
+				waits = append(waits, fanOut(client.Semaphore(newName(), c.slots).LockWait, c.calls))
+				tries = append(tries, fanOut(client.Semaphore(newName(), c.slots).Lock, c.calls))
+			}
+			row(cluster, fmt.Sprint(c.calls), fmt.Sprint(c.slots), cell(median(waits), 0), cell(median(tries), 0))
+		}
+		check(client.Close())
+	})
+}
+
+// fanOut makes n calls at once, and returns the time in ms until they all hold a slot.
+func fanOut(acquire func(ctx context.Context, value string) locker.Report, n int) float64 {
+	reports := make([]locker.Report, n)
+	began := time.Now()
+	syncutil.For(n, n, func(i int) { reports[i] = acquire(ctx, fmt.Sprint(i)) })
+	took := time.Since(began)
+
+	syncutil.ForEach(reports, n, func(r locker.Report) {
+		check(r.Err)
+		check(r.Unlock()) // fails if the call got no slot
+	})
+	return milliseconds(took)
 }

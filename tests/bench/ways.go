@@ -8,6 +8,7 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"github.com/PumpkinSeed/locker"
 )
@@ -45,6 +46,7 @@ var (
 	lockUnlock = way{"locker", openLocker(callLock)}
 	lockWait   = way{"locker", openLocker(callLockWait)}
 	bare       = way{"bare transactions", openBare}
+	mutex      = way{"`Mutex`", openMutex}
 )
 
 func callLock(c locker.Client, name string) locker.Report { return c.Lock(name, "bench", nil) }
@@ -121,6 +123,28 @@ func openBare(etcd clientv3.Config) (func(string) lock, io.Closer) {
 		}
 	}
 	return newLock, cli
+}
+
+// openMutex is the opener of etcd's Mutex.
+func openMutex(etcd clientv3.Config) (func(string) lock, io.Closer) {
+	session := newSession(etcd)
+	newLock := func(name string) lock {
+		m := concurrency.NewMutex(session, name)
+		return lock{
+			acquire: func() error { return m.Lock(ctx) },
+			release: func() error { return m.Unlock(ctx) },
+		}
+	}
+	return newLock, session.Client()
+}
+
+// newSession returns a session for etcd's Mutex, on a new client.
+func newSession(etcd clientv3.Config) *concurrency.Session {
+	cli, err := clientv3.New(etcd)
+	check(err)
+	session, err := concurrency.NewSession(cli, concurrency.WithTTL(ttl))
+	check(err)
+	return session
 }
 
 // connect returns an etcd client, and a lease that lasts longer than the benchmark.
