@@ -59,6 +59,10 @@ func (c crowd) close() {
 	}
 }
 
+// joinInterval spaces out the clients. Each join scans the queue, so a thousand at once can keep a
+// small machine busy for longer than their timeout.
+const joinInterval = 10 * time.Millisecond
+
 // drain queues the clients for a new lock, and returns their turns per second once it is released.
 func (c crowd) drain(work time.Duration) (rate float64) {
 	name := newName() + "/lock" // no other key has this prefix
@@ -73,6 +77,7 @@ func (c crowd) drain(work time.Duration) (rate float64) {
 			time.Sleep(work)
 			check(l.release())
 		})
+		time.Sleep(joinInterval)
 	}
 
 	// In both implementations, the holder and each waiter have one key.
@@ -81,7 +86,7 @@ func (c crowd) drain(work time.Duration) (rate float64) {
 		check(err)
 		return resp.Count == int64(len(c.newLocks))
 	})
-	time.Sleep(time.Duration(len(waiters)) * 2 * time.Millisecond) // for their watches to open
+	time.Sleep(100 * time.Millisecond) // for the last watches to open
 
 	began := time.Now()
 	check(holder.release())
