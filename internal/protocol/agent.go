@@ -130,6 +130,9 @@ func (a *agent) attempt() (res result, want holds.Want) {
 	if res.obstacle.Taken { // tryFree may have learned nothing
 		a.reservation.Report(res.obstacle)
 	}
+	if _, wanted := a.client.names.FirstWant(a.Name); !wanted {
+		return result{outcome: unwanted}, want // the caller would have to wait for two more writes
+	}
 
 	res = a.enterQueue(limit, want)
 	if res.outcome != blocked {

@@ -66,7 +66,7 @@ func (s slots) acquireFree(limit etcd.Limit, r holds.Reservation, want holds.Wan
 	search := s.newSearch(want.Slots, from)
 	raceUntil := time.Now().Add(maxRacing)
 
-	for {
+	for s.isWanted() {
 		reservation, slot, _ := s.reserveFree(search.free, search.from)
 		if slot == noSlot {
 			return result{outcome: blocked}
@@ -95,6 +95,14 @@ func (s slots) acquireFree(limit etcd.Limit, r holds.Reservation, want holds.Wan
 		}
 		search.retryWith(free, slot, res.obstacle)
 	}
+	return result{outcome: unwanted}
+}
+
+// isWanted reports whether the agent still has a waiter to serve. If not, it must stop searching,
+// because the last call to give up waits for that.
+func (s slots) isWanted() bool {
+	_, wanted := s.names.FirstWant(s.name)
+	return wanted
 }
 
 // Waiters take free slots one at a time, so if every newcomer joined the queue straight away, it
@@ -118,7 +126,7 @@ func (s slots) awaitEmptyQueue(
 	drainUntil := time.Now().Add(min(maxDraining, s.etcd.Timeout/2))
 	var previous *mvccpb.KeyValue // the first entry before the last pause
 
-	for pauses := 0; ; pauses++ {
+	for pauses := 0; s.isWanted(); pauses++ {
 		free, firstEntry, err := s.read(limit, slotCount, lease)
 		if err != nil || firstEntry == nil || len(free) == 0 {
 			return free, err
@@ -126,16 +134,16 @@ func (s slots) awaitEmptyQueue(
 
 		moving := firstEntry.CreateRevision != previous.GetCreateRevision()
 		_, usable := keys.SlotFor(keys.Slot(s.name, free[0]), firstEntry)
-		_, wanted := s.names.FirstWant(s.name) // a call that has given up waits for the agent
-		draining := moving && usable && wanted && time.Now().Before(drainUntil)
+		draining := moving && usable && time.Now().Before(drainUntil)
 		if pauses >= maxPauses && !draining {
-			return nil, nil
+			break
 		}
 		previous = firstEntry
 
 		reportBlocked(r)
 		syncutil.Sleep(limit.Ctx, etcd.MinBackoff)
 	}
+	return nil, nil
 }
 
 // reportBlocked records that other clients are in the way, so that a wait can report this if it
