@@ -78,7 +78,7 @@ func (s slots) startAttempt(limit etcd.Limit, slot int) {
 	}
 
 	s.burst.attempts.Go(func() {
-		res := s.trySlot(limit, reservation, value)
+		res := s.trySlot(s.despiteClosing(limit), reservation, value)
 		if res.outcome != acquired {
 			s.names.Unclaim(s.name, waiter)
 			return

@@ -200,6 +200,32 @@ func TestBurst_GivesUp(t *testing.T) {
 	}
 }
 
+// That holds if their client closes too, even if the process exits as soon as they have returned.
+func TestBurst_ClientCloses(t *testing.T) {
+	for after := latency / 2; after < 12*latency; after += latency / 2 {
+		run(t, func(t *testing.T, etcd *server) {
+			a := etcd.newClient("a")
+			a.rejectRevocations.Store(true) // a revocation would hide what is left
+			waiters := a.startBurst(20)
+			time.Sleep(after)
+			synctest.Wait()
+
+			go a.Close()
+			served := 0
+			for _, w := range waiters {
+				<-w.done
+				if w.err == nil {
+					served++
+				}
+			}
+			a.link.Crash()
+
+			time.Sleep(soon)
+			require.LessOrEqual(t, etcd.keyCount(), served, "after %v", after)
+		})
+	}
+}
+
 // A try-lock leaves the free slots to the waiters in its client. It asks etcd first, because they
 // may be waiting for an outage to end.
 func TestBacklog_TryLockYields(t *testing.T) {

@@ -77,7 +77,7 @@ func (s slots) acquireFree(limit etcd.Limit, r holds.Reservation, want holds.Wan
 			r.SetTrying(true) // until tryFree returns
 		}
 
-		res := search.try(limit, reservation, slot, want.Value)
+		res := search.try(s.despiteClosing(limit), reservation, slot, want.Value)
 		if res.outcome != blocked {
 			return res
 		}
