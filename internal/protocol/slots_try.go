@@ -45,7 +45,8 @@ const waitsForAnySlot = 2
 func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotCount int) result {
 	search := s.newSearch(slotCount, 0 /* from */)
 	var raceUntil time.Time
-	waits := 0 // for other goroutines' attempts
+	waits := 0        // for other goroutines' attempts
+	narrowed := false // search.free has only pending slots, which the call was allowed to take
 
 	for {
 		if queueLease := s.names.Status(s.name).QueueLease; queueLease != nil && search.isGuessing() {
@@ -56,10 +57,11 @@ func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotC
 				return failure(nil /* lease */, err)
 			}
 			search.free = free
+			narrowed = false
 		}
 
 		usable := search.free
-		if waits <= waitsForAnySlot { // after that, the list has only usable slots
+		if !narrowed {
 			usable = s.unwanted(usable, slotCount)
 		}
 
@@ -82,6 +84,7 @@ func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotC
 			waits++
 			if waits > waitsForAnySlot {
 				search.free = mayBeFree
+				narrowed = true
 			}
 			continue
 		}
@@ -105,6 +108,7 @@ func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotC
 			return failure(nil /* lease */, err)
 		}
 		search.retryWith(free, slot, res.obstacle)
+		narrowed = false
 	}
 }
 
