@@ -8,7 +8,7 @@ import (
 )
 
 // passSlot tries once to rewrite a slot for a goroutine in this client, which is waiting only
-// because the agent acquires one slot at a time; see [holds.Table.Claim]. tried reports whether
+// because the agent is busy with an earlier one; see [holds.Table.Claim]. tried reports whether
 // there was such a goroutine. Unless passed is true, the lock has yet to be released.
 func (r *release) passSlot() (tried, passed bool) {
 	_, slot, isSlot := keys.SlotOf(r.grant.Name)

@@ -11,7 +11,7 @@ import (
 )
 
 // LockSlot acquires a free slot of a semaphore. name is the name of the semaphore's queue. LockSlot
-// returns nil if all the slots are held or the semaphore has waiters.
+// returns nil if it finds no slot that it may take; see [slots.tryLock].
 func (c *Client) LockSlot(outer context.Context, name, value string, slotCount int) (*holds.Hold, error) {
 	ctx, cancel := c.callContext(outer)
 	defer cancel()
