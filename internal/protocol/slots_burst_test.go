@@ -187,6 +187,7 @@ func TestBurst_GivesUp(t *testing.T) {
 			served := 0
 			for _, w := range waiters {
 				<-w.done
+				require.False(t, w.denied, "slots are free")
 				if w.err == nil {
 					served++
 				}
