@@ -26,23 +26,23 @@ const (
 	reserveDivisor = 4
 )
 
-// A burst is the state of the attempts for the goroutines behind the first waiter. Only the agent's
-// goroutine uses it.
-type burst struct {
-	attempts sync.WaitGroup
-	crowded  bool // too few slots were free, and the backlog hasn't cleared since
+// anySlot is the [goal] for a semaphore. Only the agent's goroutine uses the fields for bursts.
+type anySlot struct {
+	slots
+	attempts sync.WaitGroup // for the goroutines behind the first waiter
+	crowded  bool           // too few slots were free, and the backlog hasn't cleared since
 }
 
 // startBurst starts attempts for the goroutines behind the first waiter, if there are many of them
 // and many free slots. It then returns a free slot for the first waiter, and otherwise noSlot. r is
 // the agent's reservation of the queue's name.
-func (s slots) startBurst(limit etcd.Limit, r holds.Reservation, slotCount int) (spare int) {
+func (s *anySlot) startBurst(limit etcd.Limit, r holds.Reservation, slotCount int) (spare int) {
 	backlog := s.names.Backlog(s.name, min(slotCount/burstDivisor, maxOperations))
 	if backlog < minBurst {
-		s.burst.crowded = false
+		s.crowded = false
 		return noSlot
 	}
-	if s.burst.crowded {
+	if s.crowded {
 		return noSlot // an overload must not cost a read per call
 	}
 
@@ -52,7 +52,7 @@ func (s slots) startBurst(limit etcd.Limit, r holds.Reservation, slotCount int) 
 	// After an error, no slot counts as free. The agent's own attempt is about to meet it too.
 	free, _ := s.readFree(limit, slotCount, nil /* lease */)
 	size := min(backlog, len(free)/burstDivisor, len(free)-slotCount/reserveDivisor)
-	s.burst.crowded = size < minBurst
+	s.crowded = size < minBurst
 	if size < 1 {
 		return noSlot
 	}
@@ -66,7 +66,7 @@ func (s slots) startBurst(limit etcd.Limit, r holds.Reservation, slotCount int) 
 }
 
 // startAttempt claims a waiter, and tries once in the background to acquire this slot for it.
-func (s slots) startAttempt(limit etcd.Limit, slot int) {
+func (s *anySlot) startAttempt(limit etcd.Limit, slot int) {
 	reservation, state, _ := s.names.TryReserve(keys.Slot(s.name, slot))
 	if state != holds.Free {
 		return
@@ -77,7 +77,7 @@ func (s slots) startAttempt(limit etcd.Limit, slot int) {
 		return
 	}
 
-	s.burst.attempts.Go(func() {
+	s.attempts.Go(func() {
 		res := s.trySlot(s.despiteClosing(limit), reservation, value)
 		if res.outcome != acquired {
 			s.names.Unclaim(s.name, waiter)

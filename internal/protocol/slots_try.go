@@ -62,7 +62,7 @@ func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotC
 
 		usable := search.free
 		if !narrowed {
-			usable = s.unwanted(usable, slotCount)
+			usable = s.withoutBacklog(usable, slotCount)
 		}
 
 		reservation, slot, pending := s.reserveFree(usable, search.from)
@@ -116,9 +116,9 @@ func (s slots) tryLock(limit etcd.Limit, deadline time.Time, value string, slotC
 // all slots, because a backlog can last however many are free.
 const backlogDivisor = 4
 
-// unwanted returns the free slots that a try-lock may take. It leaves one for each goroutine that
-// is lined up behind the first waiter, because those aren't in etcd's queue.
-func (s slots) unwanted(free []int, slotCount int) []int {
+// withoutBacklog returns the free slots that a try-lock may take. It leaves one for each goroutine
+// that is lined up behind the first waiter, because those aren't in etcd's queue.
+func (s slots) withoutBacklog(free []int, slotCount int) []int {
 	waiters := s.names.Backlog(s.name, slotCount/backlogDivisor)
 	for waiters > 0 && len(free) > 0 {
 		last := free[len(free)-1]

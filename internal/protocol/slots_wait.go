@@ -30,7 +30,7 @@ func (c *Client) LockWaitSlot(
 
 // tryFree acquires a free slot, unless e's watches show that there is none. e is the queue entry
 // from the client's previous wait, or nil. r is the agent's reservation of the queue's name.
-func (s slots) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e *queue.Entry) result {
+func (s *anySlot) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e *queue.Entry) result {
 	if e != nil {
 		e.Update()
 		if len(s.freeSlots(e.Locks, want.Slots)) == 0 {
@@ -47,7 +47,7 @@ func (s slots) tryFree(limit etcd.Limit, r holds.Reservation, want holds.Want, e
 	}
 
 	res := s.acquireFree(limit, r, want, from)
-	s.burst.attempts.Wait() // a withdrawal lasts only as long as the agent is busy
+	s.attempts.Wait() // a withdrawal lasts only as long as the agent is busy
 	r.SetTrying(false)
 	res.obstacle = holds.Obstacle{Taken: true} // used only if the outcome is blocked
 	return res
