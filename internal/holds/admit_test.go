@@ -1,0 +1,47 @@
+package holds
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// The reader that holds the door either admits the other waiting readers or passes the door on.
+func TestAdmit(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		reader := f.share("lock", 1)[0]
+		door := f.hold("door", nil)
+		join := func(value string) *Waiter { return f.join("door", value) }
+
+		// A reader that holds the lock admits all waiting readers.
+		a := join("read a")
+		writer := join("write")
+		b := join("read b")
+		require.False(t, f.Admit(door, reader, "read "))
+		for _, w := range []*Waiter{a, b} {
+			h := (<-w.Outcome).Hold
+			require.Equal(t, "lock", h.Name)
+			require.True(t, h.Held())
+		}
+		require.EqualValues(t, 3, f.Counts.Held.Load())
+
+		// Without the lock, or after losing it, a reader passes the door to the next one.
+		a = join("read a")
+		b = join("read b")
+		require.True(t, f.Admit(door, nil, "read "))
+		require.Same(t, door, (<-a.Outcome).Hold)
+
+		f.Lose(f.Status("lock").Hold, errTest)
+		require.True(t, f.Admit(door, reader, "read "))
+		require.Same(t, door, (<-b.Outcome).Hold)
+
+		require.False(t, f.Admit(door, nil, "read "))
+		require.EqualValues(t, 1, f.Counts.Waiting.Load())
+
+		// A lost door is not passed on.
+		f.Lose(door, errTest)
+		join("read a")
+		require.False(t, f.Admit(door, nil, "read "))
+		require.True(t, f.Leave("door", writer))
+	})
+}
