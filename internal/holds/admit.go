@@ -1,16 +1,26 @@
 package holds
 
-import "strings"
+// JoinAsReader is like [Table.Join] for a reader that waits for a read-write lock's door. Instead
+// of the door, the waiter may get its read lock from another reader in this client.
+//
+// A reader is never passed over, because its turn admits all of this client's readers. They could
+// otherwise starve: a reader joins only after it has found the writer, so it has less time left
+// than the writers around it.
+func (t *Table) JoinAsReader(door string, want Want) *Waiter {
+	w := newWaiter(want, nil /* quit */, Deadline{})
+	w.isReader = true
+	t.join(door, w)
+	return w
+}
 
-// Admit lets in the readers that are waiting for a read-write lock's door, which the caller must
-// hold. The readers are the waiters whose values begin with prefix.
+// Admit lets in the readers that are waiting for a door, which the caller must hold.
 //
 // part is the caller's own read lock, or nil if the caller failed to get one.
 //
 //   - If part's whole is still held, every waiting reader gets a new part of that whole.
 //   - Otherwise the first waiting reader gets the door itself, so that it can try to acquire a read
 //     lock. Admit then reports true, and the caller must not release the door.
-func (t *Table) Admit(door, part *Hold, prefix string) (passedOn bool) {
+func (t *Table) Admit(door, part *Hold) (passedOn bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -19,20 +29,40 @@ func (t *Table) Admit(door, part *Hold, prefix string) (passedOn bool) {
 	}
 
 	r := t.records[door.Name]
+	if part != nil && part.whole.Held() {
+		t.admitLocked(r, part.whole)
+		return false
+	}
+
+	w := r.waiters.firstReader()
+	if w == nil {
+		return false
+	}
+	t.removeWaiterLocked(r, w)
+	w.Outcome <- Outcome{Hold: door, Waited: true}
+	return true
+}
+
+// admitLocked gives a new part of whole to the readers among r's waiters.
+func (t *Table) admitLocked(r *record, whole *Hold) {
 	var next *Waiter
 	for w := r.waiters.first; w != nil; w = next {
 		next = r.waiters.after(w) // removing w clears its links
-		if !strings.HasPrefix(w.want.Value, prefix) {
+		if !w.isReader {
 			continue // a writer keeps its place
 		}
 
 		t.removeWaiterLocked(r, w)
-		if part == nil || !part.whole.Held() {
-			w.Outcome <- Outcome{Hold: door, Waited: true}
-			return true
-		}
-		newPart := t.beginPartLocked(part.whole, w.calledAt)
-		w.Outcome <- Outcome{Hold: newPart, Waited: true}
+		part := t.beginPartLocked(whole, w.calledAt)
+		w.Outcome <- Outcome{Hold: part, Waited: true}
 	}
-	return false
+}
+
+// firstReader returns the first waiter that is a reader, or nil.
+func (l *waitList) firstReader() *Waiter {
+	w := l.first
+	for w != nil && !w.isReader {
+		w = l.after(w)
+	}
+	return w
 }

@@ -11,13 +11,13 @@ func TestAdmit(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		reader := f.share("lock", 1)[0]
 		door := f.hold("door", nil)
-		join := func(value string) *Waiter { return f.join("door", value) }
+		join := func(value string) *Waiter { return f.JoinAsReader("door", Want{Value: value}) }
 
 		// A reader that holds the lock admits all waiting readers.
 		a := join("read a")
-		writer := join("write")
+		writer := f.join("door", "write")
 		b := join("read b")
-		require.False(t, f.Admit(door, reader, "read "))
+		require.False(t, f.Admit(door, reader))
 		for _, w := range []*Waiter{a, b} {
 			h := (<-w.Outcome).Hold
 			require.Equal(t, "lock", h.Name)
@@ -28,20 +28,20 @@ func TestAdmit(t *testing.T) {
 		// Without the lock, or after losing it, a reader passes the door to the next one.
 		a = join("read a")
 		b = join("read b")
-		require.True(t, f.Admit(door, nil, "read "))
+		require.True(t, f.Admit(door, nil))
 		require.Same(t, door, (<-a.Outcome).Hold)
 
 		f.Lose(f.Status("lock").Hold, errTest)
-		require.True(t, f.Admit(door, reader, "read "))
+		require.True(t, f.Admit(door, reader))
 		require.Same(t, door, (<-b.Outcome).Hold)
 
-		require.False(t, f.Admit(door, nil, "read "))
+		require.False(t, f.Admit(door, nil))
 		require.EqualValues(t, 1, f.Counts.Waiting.Load())
 
 		// A lost door is not passed on.
 		f.Lose(door, errTest)
 		join("read a")
-		require.False(t, f.Admit(door, nil, "read "))
+		require.False(t, f.Admit(door, nil))
 		require.True(t, f.Leave("door", writer))
 	})
 }

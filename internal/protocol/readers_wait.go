@@ -17,7 +17,7 @@ func (c *Client) lockWaitReader(
 
 	var waitedFor holds.Obstacle
 	for h == nil && err == nil { // a writer is in the way
-		door, obstacle, doorErr := c.awaitDoor(outer, name, keys.Reading+value)
+		door, obstacle, doorErr := c.queueAsReader(outer, name, value)
 		if doorErr != nil {
 			// If the wait failed before it saw a holder, report the writer as a past obstacle. When
 			// it cleared is unknown, so the start of the call stands in.
@@ -35,7 +35,7 @@ func (c *Client) lockWaitReader(
 		// Share the read lock with this client's other waiting readers. If the attempt fails, Admit
 		// passes the door to one of them instead.
 		h, writer, err = c.retryReader(outer, name, value, calledAt, door)
-		passedOn := c.names.Admit(door, h, keys.Reading)
+		passedOn := c.names.Admit(door, h)
 		if !passedOn {
 			c.UnlockLater(door)
 		}
@@ -65,4 +65,12 @@ func (c *Client) retryReader(
 		}
 		c.Sleep(outer, etcd.MaxBackoff)
 	}
+}
+
+// queueAsReader waits in the door's queue, and returns either the door or the read lock.
+func (c *Client) queueAsReader(outer context.Context, name, value string) (*holds.Hold, holds.Obstacle, error) {
+	door := keys.Door(name)
+	limit := c.etcd.Patiently(outer)
+	waiter := c.names.JoinAsReader(door, holds.Want{Value: keys.Reading + value})
+	return c.awaitDoor(limit, door, waiter)
 }
