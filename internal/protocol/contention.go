@@ -2,7 +2,6 @@ package protocol
 
 import (
 	"context"
-	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -29,8 +28,8 @@ func (c *Client) awaitWaiter(outer context.Context, h *holds.Hold) bool {
 
 	retrier := c.NewRetrier(h.Name)
 	err := retrier.repeat(ctx, func() error {
-		name, isRW := keys.RWLockOf(h.Name)
-		if isRW && strings.HasPrefix(h.Name, keys.Readers(name)) {
+		if keys.IsReader(h.Name) {
+			name, _ := keys.RWLockOf(h.Name)
 			return c.watchDoor(ctx, name, found) // no one queues for a reader key
 		}
 		return c.watchQueue(ctx, h, retrier, found)
