@@ -74,3 +74,18 @@ func (c *Client) queueAsReader(outer context.Context, name, value string) (*hold
 	waiter := c.names.JoinAsReader(door, holds.Want{Value: keys.Reading + value})
 	return c.awaitDoor(limit, door, waiter)
 }
+
+// wrapUpRead runs after h was released with the result err. If h was the client's last read lock,
+// it waits for the client to leave the door and its queue. A reader that was blocked starts before
+// then, and its program may exit without closing the client.
+func (c *Client) wrapUpRead(h *holds.Hold, err error) {
+	if !keys.IsReader(h.Name) || h.Released != nil { // Released is set while other readers remain
+		return
+	}
+
+	name, _ := keys.RWLockOf(h.Name)
+	if c.names.Status(keys.Door(name)).State == holds.Free {
+		return // the common case, which shouldn't pay for wrapUp's allocations
+	}
+	c.wrapUp(c.live, holds.Obstacle{}, err, nil /* readHolder */, keys.Door(name))
+}
