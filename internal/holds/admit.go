@@ -1,5 +1,7 @@
 package holds
 
+import "github.com/PumpkinSeed/locker/internal/syncutil"
+
 // JoinAsReader is like [Table.Join] for a reader that waits for a read-write lock's door. Instead
 // of the door, the waiter may get its read lock from another reader in this client.
 //
@@ -8,10 +10,12 @@ package holds
 // than the writers around it.
 func (t *Table) JoinAsReader(door string, want Want) *Waiter {
 	w := newWaiter(want, nil /* quit */, Deadline{})
-	w.isReader = true
+	w.Woken = make(chan struct{}, 1)
 	t.join(door, w)
 	return w
 }
+
+func (w *Waiter) isReader() bool { return w.Woken != nil }
 
 // Admit lets in the readers that are waiting for a door, which the caller must hold.
 //
@@ -43,13 +47,52 @@ func (t *Table) Admit(door, part *Hold) (passedOn bool) {
 	return true
 }
 
+// WakeReader signals Woken for the first reader that is waiting for the door, unless that reader is
+// already awake. The reader keeps its place while it tries to get a read lock without the door. It
+// then calls [Table.AdmitOthers] and [Table.Leave] if it has succeeded, or else [Table.Resume].
+func (t *Table) WakeReader(door string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	r := t.records[door]
+	if r == nil {
+		return
+	}
+	if w := r.waiters.firstReader(); w != nil && !w.awake {
+		w.awake = true
+		syncutil.Notify(w.Woken)
+	}
+}
+
+// AdmitOthers is like [Table.Admit] for a woken reader, whose read lock is part. It needs no door,
+// and leaves that reader's own wait alone.
+func (t *Table) AdmitOthers(door string, part *Hold) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if r := t.records[door]; r != nil && part.Held() {
+		t.admitLocked(r, part.whole)
+		t.dispatchLocked(door, r) // the agent may have nothing left to do
+	}
+}
+
+// Resume records that the woken reader w has failed to get a read lock, and is just waiting again.
+func (t *Table) Resume(w *Waiter) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w.awake = false
+}
+
 // admitLocked gives a new part of whole to the readers among r's waiters.
 func (t *Table) admitLocked(r *record, whole *Hold) {
 	var next *Waiter
 	for w := r.waiters.first; w != nil; w = next {
 		next = r.waiters.after(w) // removing w clears its links
-		if !w.isReader {
+		if !w.isReader() {
 			continue // a writer keeps its place
+		}
+		if w.awake {
+			continue // it is getting its own read lock, and a second one would be counted too
 		}
 
 		t.removeWaiterLocked(r, w)
@@ -61,7 +104,7 @@ func (t *Table) admitLocked(r *record, whole *Hold) {
 // firstReader returns the first waiter that is a reader, or nil.
 func (l *waitList) firstReader() *Waiter {
 	w := l.first
-	for w != nil && !w.isReader {
+	for w != nil && !w.isReader() {
 		w = l.after(w)
 	}
 	return w

@@ -45,3 +45,39 @@ func TestAdmit(t *testing.T) {
 		require.True(t, f.Leave("door", writer))
 	})
 }
+
+// Only the first reader is woken, once per attempt, and no one gives it a second read lock.
+func TestWakeReader(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.WakeReader("door") // no one is waiting
+		part := f.share("lock", 1)[0]
+		door := f.hold("door", nil)
+		writer := f.join("door", "write")
+		first := f.JoinAsReader("door", Want{Value: "read a"})
+		second := f.JoinAsReader("door", Want{Value: "read b"})
+
+		f.WakeReader("door")
+		require.Len(t, first.Woken, 1)
+		<-first.Woken
+		f.WakeReader("door")
+		require.Empty(t, first.Woken)
+
+		f.Resume(first)
+		f.WakeReader("door")
+		require.Len(t, first.Woken, 1)
+		require.Empty(t, second.Woken)
+
+		f.AdmitOthers("door", part)
+		require.Len(t, second.Outcome, 1)
+		require.False(t, f.Admit(door, part))
+		require.EqualValues(t, 2, f.Counts.Acquired.Load())
+
+		// A read lock that was lost admits no one.
+		third := f.JoinAsReader("door", Want{Value: "read c"})
+		f.Lose(f.Status("lock").Hold, errTest)
+		f.AdmitOthers("door", part)
+		for _, w := range []*Waiter{writer, first, third} {
+			require.True(t, f.Leave("door", w))
+		}
+	})
+}

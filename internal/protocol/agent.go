@@ -138,6 +138,12 @@ func (a *agent) attempt() (res result, want holds.Want) {
 	if res.outcome != blocked {
 		return res, want
 	}
+
+	// The head of the queue gets the door next, so it has no other reader to join.
+	if a.entry.Predecessor != nil && keys.ModeOf(a.Name, want.Value) == "read" {
+		stop := a.client.wakeReaders(a.Name)
+		defer stop()
+	}
 	return a.awaitTurn()
 }
 

@@ -2,12 +2,23 @@ package protocol
 
 import (
 	"context"
+	"errors"
 	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/PumpkinSeed/locker/internal/etcd"
 	"github.com/PumpkinSeed/locker/internal/holds"
 	"github.com/PumpkinSeed/locker/internal/keys"
 )
+
+// A reader that finds an older writer queues for the door. Once it holds the door, it tries again,
+// admits the other readers that are waiting in the same client, and releases the door.
+//
+// Passing the door from one client to the next takes four round trips, so a client that is queued
+// behind others also follows the door. When any reader gets it, the client's first reader tries to
+// join that one. The attempt is the same as a new reader's, so mutual exclusion doesn't depend on
+// the watch.
 
 // lockWaitReader acquires a read lock. If a writer is in the way, it queues for the door.
 func (c *Client) lockWaitReader(
@@ -17,7 +28,7 @@ func (c *Client) lockWaitReader(
 
 	var waitedFor holds.Obstacle
 	for h == nil && err == nil { // a writer is in the way
-		door, obstacle, doorErr := c.queueAsReader(outer, name, value)
+		door, obstacle, doorErr := c.queueAsReader(outer, name, value, calledAt)
 		if doorErr != nil {
 			// If the wait failed before it saw a holder, report the writer as a past obstacle. When
 			// it cleared is unknown, so the start of the call stands in.
@@ -27,8 +38,7 @@ func (c *Client) lockWaitReader(
 		waitedFor = holds.HeldBy(writer).Past()
 
 		if door.Name != keys.Door(name) {
-			// Another reader in this client got the door and admitted this one, so the Hold is
-			// already the read lock.
+			// This reader has joined another one, so the Hold is already the read lock.
 			return door, waitedFor, nil
 		}
 
@@ -68,11 +78,59 @@ func (c *Client) retryReader(
 }
 
 // queueAsReader waits in the door's queue, and returns either the door or the read lock.
-func (c *Client) queueAsReader(outer context.Context, name, value string) (*holds.Hold, holds.Obstacle, error) {
+func (c *Client) queueAsReader(
+	outer context.Context, name, value string, calledAt time.Time,
+) (*holds.Hold, holds.Obstacle, error) {
 	door := keys.Door(name)
 	limit := c.etcd.Patiently(outer)
 	waiter := c.names.JoinAsReader(door, holds.Want{Value: keys.Reading + value})
-	return c.awaitDoor(limit, door, waiter)
+
+	for {
+		h, obstacle, err := c.awaitDoor(limit, door, waiter)
+		if !errors.Is(err, errWoken) {
+			return h, obstacle, err
+		}
+
+		h = c.joinReaders(outer, name, value, calledAt, waiter)
+		if h != nil {
+			return h, holds.Obstacle{}, nil
+		}
+	}
+}
+
+// wakeReaders wakes the first waiting reader whenever any reader gets the door, until stop is
+// called. If the door can't be followed, the readers just wait for their turn.
+func (c *Client) wakeReaders(door string) (stop func()) {
+	_, stop = c.Follow(door, func(kv *mvccpb.KeyValue) {
+		if kv != nil && !keys.Writes(kv) {
+			c.names.WakeReader(door)
+		}
+	})
+	return stop
+}
+
+// joinReaders tries once to acquire the read lock for a woken reader, whose wait for the door is w.
+// If that succeeds, it admits the client's other waiting readers and ends w. Otherwise it returns
+// nil, and they all keep their places.
+func (c *Client) joinReaders(
+	outer context.Context, name, value string, calledAt time.Time, w *holds.Waiter,
+) *holds.Hold {
+	h, _, _ := c.lockReader(outer, name, value, calledAt) // a lasting error recurs in w's own turn
+	if h == nil {
+		c.names.Resume(w)
+		return nil
+	}
+
+	door := keys.Door(name)
+	c.names.AdmitOthers(door, h)
+
+	left := c.names.Leave(door, w)
+	if !left { // the wait has ended in the meantime, with the door or an error
+		if o := <-w.Outcome; o.Hold != nil {
+			c.UnlockLater(o.Hold)
+		}
+	}
+	return h
 }
 
 // wrapUpRead runs after h was released with the result err. If h was the client's last read lock,
