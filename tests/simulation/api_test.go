@@ -23,7 +23,8 @@ import (
 )
 
 // This file is the harness for busy_test.go, in which request handlers limit their calls to a
-// downstream API with a semaphore. These values apply unless a test says otherwise.
+// downstream API with a semaphore. readers_test.go uses its cluster too. These values apply unless
+// a test says otherwise.
 const (
 	apiTime      = 100 * time.Millisecond // how long a call holds its slot
 	apiWait      = time.Second            // how long it waits for one
