@@ -65,15 +65,24 @@ const joinInterval = 10 * time.Millisecond
 
 // drain queues the clients for a new lock, and returns their turns per second once it is released.
 func (c crowd) drain(work time.Duration) (rate float64) {
+	started, took := c.takeTurns(work)
+	return float64(len(started)) / took.Seconds()
+}
+
+// takeTurns queues the clients for a new lock, in order, and then releases it. It returns how long
+// after the release each of them acquired the lock, and how long they all took to finish.
+func (c crowd) takeTurns(work time.Duration) (started []time.Duration, took time.Duration) {
 	name := newName() + "/lock" // no other key has this prefix
 	holder, waiters := c.newLocks[0](name), c.newLocks[1:]
 	check(holder.acquire())
 
 	var waiting sync.WaitGroup
-	for _, newLock := range waiters {
+	acquired := make([]time.Time, len(waiters))
+	for i, newLock := range waiters {
 		l := newLock(name)
 		waiting.Go(func() {
 			check(l.acquire())
+			acquired[i] = time.Now()
 			time.Sleep(work)
 			check(l.release())
 		})
@@ -91,5 +100,10 @@ func (c crowd) drain(work time.Duration) (rate float64) {
 	began := time.Now()
 	check(holder.release())
 	waiting.Wait()
-	return float64(len(waiters)) / time.Since(began).Seconds()
+	took = time.Since(began)
+
+	for _, at := range acquired {
+		started = append(started, at.Sub(began))
+	}
+	return started, took
 }

@@ -31,7 +31,7 @@ var (
 	ctx     = context.Background()
 	etcd    clientv3.Config // used by all clients
 	quick   = flag.Bool("quick", false, "run a short smoke test whose results are not meaningful")
-	only    = flag.String("only", "", "print one table: pairs, contended, handover, drain, readers, semaphores, shares, listing, heap, held, waits, clients, followed, replicas, command or degraded")
+	only    = flag.String("only", "", "print one table: pairs, contended, handover, drain, readers, blocked, semaphores, shares, listing, heap, held, waits, clients, followed, replicas, command or degraded")
 	rows    = flag.String("rows", "", "in the tables pairs, contended and degraded, print only the cases that match this `regexp`")
 	server  = flag.String("etcd", "", "in the table degraded, run this etcd `binary` instead of the built-in one")
 	login   = flag.Bool("login", false, "in the table degraded, enable authentication")
@@ -48,6 +48,7 @@ var tables = []struct {
 	{"handover", handover},
 	{"drain", drain},
 	{"readers", readers},
+	{"blocked", blockedReaders},
 	{"semaphores", semaphores},
 	{"shares", shares},
 	{"listing", listing},

@@ -77,19 +77,24 @@ func openLocker(call func(locker.Client, string) locker.Report) opener {
 	return func(etcd clientv3.Config) (func(string) lock, io.Closer) {
 		c := newLocker(etcd)
 		newLock := func(name string) lock {
-			var report locker.Report
-			return lock{
-				acquire: func() error {
-					report = call(c, name)
-					if report.Msg != locker.Success {
-						return cmp.Or(report.Err, errHeld)
-					}
-					return nil
-				},
-				release: func() error { return report.Unlock() },
-			}
+			return lockOf(func() locker.Report { return call(c, name) })
 		}
 		return newLock, c
+	}
+}
+
+// lockOf returns a lock that is acquired with the given call.
+func lockOf(call func() locker.Report) lock {
+	var report locker.Report
+	return lock{
+		acquire: func() error {
+			report = call()
+			if report.Msg != locker.Success {
+				return cmp.Or(report.Err, errHeld)
+			}
+			return nil
+		},
+		release: func() error { return report.Unlock() },
 	}
 }
 
