@@ -2,6 +2,7 @@ package holds
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"github.com/stretchr/testify/require"
 )
@@ -43,6 +44,21 @@ func TestAdmit(t *testing.T) {
 		join("read a")
 		require.False(t, f.Admit(door, nil))
 		require.True(t, f.Leave("door", writer))
+	})
+}
+
+// The agent learns that it has no more waiters, even if the woken reader's own wait has ended.
+func TestAdmitOthers_WakesTheAgent(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		part := f.share("lock", 1)[0]
+		f.JoinAsReader("door", Want{Value: "read"})
+		synctest.Wait()
+		f.agent("door").TakeWork()
+
+		before := f.woken.Load()
+		f.AdmitOthers("door", part)
+		synctest.Wait()
+		require.Equal(t, before+1, f.woken.Load())
 	})
 }
 
