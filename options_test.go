@@ -399,6 +399,49 @@ func TestUsePassword_StoreDown(t *testing.T) {
 	})
 }
 
+// The auth token expires during a long outage, and the callback then hangs and ignores its context.
+// The password hasn't changed, so the client keeps its lock, and Close doesn't wait.
+func TestUsePassword_CallbackHangs(t *testing.T) {
+	simulate(t, func(t *testing.T, server *lockertest.Server) {
+		const ttl, outage = 120 * time.Second, 45 * time.Second
+		root := addServiceUser(t, server, "password")
+
+		var calls atomic.Int64
+		config := server.Config()
+		require.NoError(t, locker.UsePassword(&config, "service", func(context.Context) (string, error) {
+			if calls.Add(1) > 1 {
+				<-t.Context().Done()
+			}
+			return "password", nil
+		}))
+
+		var noQuorum atomic.Bool
+		config.DialOptions = append(config.DialOptions, intercept(func(_ context.Context, req any, send func() error) error {
+			if _, isLogin := req.(*pb.AuthenticateRequest); isLogin && noQuorum.Load() {
+				return rpctypes.ErrGRPCNoLeader
+			}
+			return send()
+		}))
+		client, err := locker.NewFromConfig(context.Background(), config, int64(ttl.Seconds()))
+		require.NoError(t, err)
+		defer client.Close()
+		held := mustLock(t, client, "held", "v")
+
+		noQuorum.Store(true)
+		_, err = root.UserChangePassword(t.Context(), "service", "password") // invalidates the auth token
+		require.NoError(t, err)
+		for began := time.Now(); time.Since(began) < outage; {
+			require.Error(t, client.Lock("other", "v", nil).Err)
+		}
+		noQuorum.Store(false)
+
+		time.Sleep(2 * ttl)
+		require.NoError(t, held.Cause())
+		require.EqualValues(t, 2, calls.Load())
+		require.NoError(t, client.Close())
+	})
+}
+
 // UsePassword does not change the passwords in a program's own Authenticate requests on the same
 // etcd client.
 func TestUsePassword_OtherLogins(t *testing.T) {
