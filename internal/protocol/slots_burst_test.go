@@ -253,3 +253,46 @@ func TestBacklog_TryLockYields(t *testing.T) {
 		passAll(joins)
 	})
 }
+
+// A backlog that found too few free slots doesn't keep the next one from bursting.
+func TestBurst_AfterACrowdedOne(t *testing.T) {
+	run(t, func(t *testing.T, etcd *server) {
+		a, b := etcd.newClient("a"), etcd.newClient("b")
+		for range burstSlots - 2 {
+			b.mustSlot(burstSlots)
+		}
+
+		waiters := a.startBurst(10)
+		time.Sleep(2 * soon)
+		for _, w := range waiters {
+			w.giveUp()
+			<-w.done
+		}
+		require.NoError(t, b.Close())
+		time.Sleep(soon) // the agent is still watching
+
+		takeTxns(a)
+		waiters = a.startBurst(10)
+		time.Sleep(2 * soon)
+		require.True(t, slices.ContainsFunc(takeTxns(a), readsSlots))
+		mustServe(waiters)
+	})
+}
+
+// An attempt that finds no waiter to claim leaves its slot free.
+func TestBurst_NoWaiterForASlot(t *testing.T) {
+	run(t, func(t *testing.T, etcd *server) {
+		a := etcd.newClient("a")
+		reads := a.holdAll(readsSlots)
+		waiters := a.startBurst(10)
+		<-reads[0].arrived
+
+		for _, w := range waiters[2:] {
+			w.giveUp()
+			<-w.done
+		}
+		passAll(reads)
+		mustServe(waiters[:2])
+		require.Zero(t, a.countSlots(holds.Reserved))
+	})
+}
