@@ -275,7 +275,7 @@ func (a *agent) leave(lease *etcd.Lease) {
 	mirror := a.goal.locks()
 	readLocks := mirror.Read()
 	entryKey := keys.Entry(a.Name, int64(lease.ID))
-	lastKnown := a.entry.Forget() // o.entry may be nil
+	lastKnown := a.entry.Forget() // a.entry may be nil
 	locks, err := c.removeEntry(limit, readLocks, entryKey, lastKnown)
 	if err != nil {
 		lease.NoteLeftover(a.Name) // leave it to the janitor

@@ -23,7 +23,7 @@ const (
 
 	// It never takes the last quarter of all slots, because a distant replica would then lose more
 	// races.
-	reserveDivisor = 4
+	leftFreeDivisor = 4
 )
 
 // anySlot is the [goal] for a semaphore. Only the agent's goroutine uses the fields for bursts.
@@ -51,7 +51,7 @@ func (s *anySlot) startBurst(limit etcd.Limit, r holds.Reservation, slotCount in
 
 	// After an error, no slot counts as free. The agent's own attempt is about to meet it too.
 	free, _ := s.readFree(limit, slotCount, nil /* lease */)
-	size := min(backlog, len(free)/burstDivisor, len(free)-slotCount/reserveDivisor)
+	size := min(backlog, len(free)/burstDivisor, len(free)-slotCount/leftFreeDivisor)
 	s.crowded = size < minBurst
 	if size < 1 {
 		return noSlot
