@@ -72,19 +72,42 @@ func TestExamples_Broken(t *testing.T) {
 	}
 }
 
+// samples returns every example, and every code block in the documentation.
+func samples(t *testing.T) (all []string) {
+	t.Helper()
+	for _, source := range read(t, "*_test.go", "lockertest/*_test.go", "extra/*/*_test.go") {
+		all = append(all, regexp.MustCompile(`(?ms)^func Example.*?^}`).FindAllString(source, -1)...)
+	}
+	require.NotEmpty(t, all)
+
+	for _, page := range pages(t) {
+		all = append(all, block.FindAllString(page, -1)...)
+	}
+	return all
+}
+
+// A canceled wait can match LockDenied too, so a sample must rule that out before it tests for one.
+func TestCanceledBeforeLockDenied(t *testing.T) {
+	denied := regexp.MustCompile(`errors\.As\w*[\[(].*(LockDenied|&denied)`)
+	checked := 0
+	for _, sample := range samples(t) {
+		at := denied.FindStringIndex(sample)
+		if at == nil {
+			continue
+		}
+
+		checked++
+		if !strings.Contains(sample[:at[0]], "context.Canceled") {
+			t.Errorf("a sample takes a cancellation for a timeout:\n%s", sample)
+		}
+	}
+	require.NotZero(t, checked)
+}
+
 // log.Fatal skips the deferred Close, so a sample must not call it once it may be holding a lock.
 func TestNoFatalWhileHolding(t *testing.T) {
-	var samples []string
-	for _, source := range read(t, "*_test.go", "lockertest/*_test.go", "extra/*/*_test.go") {
-		samples = append(samples, regexp.MustCompile(`(?ms)^func Example.*?^}`).FindAllString(source, -1)...)
-	}
-	require.NotEmpty(t, samples)
-	for _, page := range pages(t) {
-		samples = append(samples, block.FindAllString(page, -1)...)
-	}
-
 	fatal := regexp.MustCompile(`(?s)\.(Lock|TryLock|LockWait)\([^)].*?(log\.Fatal\w*|os\.Exit)\(`)
-	for _, sample := range samples {
+	for _, sample := range samples(t) {
 		if code := fatal.FindString(sample); code != "" {
 			t.Errorf("a sample exits without releasing its lock:\n%s", code)
 		}
