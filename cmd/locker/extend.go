@@ -2,9 +2,12 @@ package main
 
 import (
 	"context"
+	"errors"
 
+	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/connect"
 	"github.com/PumpkinSeed/locker/cmd/locker/internal/exit"
+	"github.com/PumpkinSeed/locker/cmd/locker/internal/state"
 )
 
 var extendCommand = command{
@@ -39,7 +42,24 @@ func setUpExtend(in *invocation) func([]string) error {
 		}
 		return in.withName(args, func(c *connect.Conn, name string) error {
 			_, err := c.Locks.Extend(context.Background(), name, *token)
+			if errors.Is(err, locker.ErrLost) {
+				return explainLoss(c, name, err)
+			}
 			return c.Explain(err)
 		})
 	}
+}
+
+// explainLoss replaces err, which matches ErrLost, if name is that of a semaphore and not a lock.
+func explainLoss(c *connect.Conn, name string, err error) error {
+	text, isSemaphore := state.DescribeSemaphore(c, name)
+	if !isSemaphore {
+		return err
+	}
+
+	// A plain lock can have the same name, and err then describes its holder.
+	if _, getErr := c.Locks.Get(name); getErr == nil {
+		return err
+	}
+	return exit.Failure{Status: exit.Lost, Text: text}
 }

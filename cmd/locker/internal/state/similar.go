@@ -82,10 +82,19 @@ func nameOf(key string) (name string, isJob bool) {
 // Hint returns the error for a name that no lock has. If a semaphore with that name is in use, the
 // error says so. Otherwise it is notFound, extended with the locks that have similar names.
 func Hint(c *connect.Conn, name string, notFound error) error {
-	slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name))
-	if len(slots)+len(waiters) > 0 {
-		text := fmt.Sprintf("%s is a semaphore; to list its slots, run: %s", show.Text(name), c.Command("list", name))
+	if text, ok := DescribeSemaphore(c, name); ok {
 		return exit.Failure{Status: exit.NotFound, Text: text}
 	}
 	return fmt.Errorf("%w%s", notFound, Similar(c, name))
+}
+
+// DescribeSemaphore returns the message for a user who has passed a semaphore's name, or that of
+// its queue, in place of a lock's. ok is false unless that semaphore is in use.
+func DescribeSemaphore(c *connect.Conn, name string) (text string, ok bool) {
+	name = keys.SemaphoreOf(name)
+	slots, waiters, _ := HoldersOf(context.Background(), c, keys.SlotQueue(name))
+	if len(slots)+len(waiters) == 0 {
+		return "", false
+	}
+	return fmt.Sprintf("%s is a semaphore; to list its slots, run: %s", show.Text(name), c.Command("list", name)), true
 }
