@@ -183,7 +183,8 @@ func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 	waiting.Wait()
 
 	if anyStuck.Load() {
-		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease; "+
+		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease, "+
+			"which is normal for a Go service; "+
 			"if it is a `locker run`, some of its processes may have survived SIGKILL "+
 			"and may run alongside the next holder")
 	}
