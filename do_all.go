@@ -20,7 +20,7 @@ import (
 //
 // DoAll waits for the locks in sorted order, regardless of their order in names, so concurrent
 // DoAll calls cannot deadlock with each other. If it fails to acquire a lock, it releases the ones
-// it already holds.
+// it already holds, but the key of an interrupted attempt may be deleted only after it returns.
 //
 // To save round trips, DoAll tries several locks at once. If one of them is already held, DoAll
 // releases those that sort after it before it starts to wait, so other clients may briefly find

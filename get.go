@@ -41,8 +41,8 @@ func (c Client) Inspect(name string) Report {
 
 // A Holder describes a lock: who holds it and who is waiting for it.
 //
-// A [Semaphore] appears as one Holder for each occupied slot, plus one with Slot -1 that lists its
-// waiters, if there are any.
+// A [Semaphore] appears as one Holder for each occupied slot, plus one with Slot -1 that lists the
+// clients in its queue, if there are any. A busy semaphore's waiters often haven't joined it.
 //
 // A read-write lock appears as one Holder for each reading client, with a name such as
 // NAME/.rw/reader/1y2p0ij32e8e7. Its Value is that of the client's first reader, even after that
@@ -75,7 +75,7 @@ type Holder struct {
 	// Semaphore is the name of the semaphore that this entry belongs to, if any.
 	Semaphore string
 
-	// Slot is the semaphore slot number, or -1 for the entry that lists a semaphore's waiters. It
+	// Slot is the semaphore slot number, or -1 for the entry that lists a semaphore's queue. It
 	// is 0 for other locks.
 	Slot int
 
