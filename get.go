@@ -69,7 +69,7 @@ type Holder struct {
 	// in JSON, because JavaScript rounds 64-bit integers.
 	LeaseID string
 
-	// Waiters lists the waiting clients in the order in which they will acquire the lock.
+	// Waiters lists the waiting clients in the order in which they joined the queue.
 	Waiters []Waiter
 
 	// Semaphore is the name of the semaphore that this entry belongs to, if any.
