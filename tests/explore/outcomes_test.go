@@ -8,6 +8,7 @@ import (
 
 	"github.com/PumpkinSeed/locker"
 	"github.com/PumpkinSeed/locker/internal/etcd/failure"
+	"github.com/PumpkinSeed/locker/internal/keys"
 	"github.com/PumpkinSeed/locker/internal/protocol"
 )
 
@@ -115,9 +116,16 @@ func (u *user) checkOutcomeLocked() {
 	switch {
 	case u.waits:
 		u.broken("%s of %s returned without the lock: %v", u.call.name, u.name, u.err)
-	case !slices.ContainsFunc(u.users, u.blockedByLocked):
+	case !u.metOperator && !slices.ContainsFunc(u.users, u.blockedByLocked):
 		u.broken("%s of %s was rejected, but no conflicting call acquired the lock", u.call.name, u.name)
 	}
+}
+
+// operatorHasDoorLocked reports whether the "take" disturbance has replaced the door. That blocks
+// readers too, even if the door was a reader's.
+func (h *history) operatorHasDoorLocked() bool {
+	door := h.keys[keys.Door(lock)]
+	return door != nil && door.Lease == 0
 }
 
 // blockedByLocked reports whether the other call justifies rejecting this one.
