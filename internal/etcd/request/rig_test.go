@@ -101,7 +101,7 @@ func newRig(t *testing.T) *rig {
 
 // connect creates the program's etcd client, and the Conn on top of it.
 func (r *rig) connect(endpoints []string) {
-	config := anonymousConfig(r.t, endpoints, grpc.WithContextDialer(r.dial))
+	config := anonymousConfig(r.t, endpoints, grpc.WithContextDialer(r.dial), grpc.WithChainUnaryInterceptor(timeOutFirst))
 	r.etcd = NewEtcdClient(r.t, config)
 
 	etcdConns := r.servers.Connections()
@@ -110,6 +110,19 @@ func (r *rig) connect(endpoints []string) {
 	}
 
 	r.testConn = connect(r.t, dial.FromClient(r.etcd), 15*time.Second)
+}
+
+// timeOutFirst makes a request's deadline pass in the client before the server reports it, as the
+// latency of a real network does. In virtual time, both happen at the same instant.
+func timeOutFirst(
+	ctx context.Context, method string, req, reply any,
+	cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
+	err := invoke(ctx, method, req, reply, cc, opts...)
+	if deadline, ok := ctx.Deadline(); ok && err != nil && !time.Now().Before(deadline) {
+		syncutil.Sleep(ctx, ms)
+	}
+	return err
 }
 
 // connections returns how many open connections the Conn uses.
