@@ -123,8 +123,8 @@ func (c drainingConn) Close() error {
 	return c.TCPConn.Close()
 }
 
-// long skips a test under -short. It is for the slower tests of jobs, partitions and restores, which
-// together use most of this package's CPU time.
+// long skips a test under -short. It is for the slower tests of jobs, partitions, restores and
+// overload, which together use most of this package's CPU time.
 func long(t *testing.T) {
 	t.Helper()
 	if testing.Short() {
