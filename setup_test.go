@@ -48,6 +48,10 @@ var foreign []string
 // examples use fixed keys, so it overwrites LOCKER_ENDPOINTS, which they read.
 func TestMain(m *testing.M) {
 	debug.SetGCPercent(400) // the heap is so small that the default would collect constantly
+
+	// Clients' warnings would bury a failure. Tests that check them use captureDefaultLog.
+	slog.SetLogLoggerLevel(slog.LevelError)
+
 	foreign = etcdtest.EndpointsIn("LOCKER_ENDPOINTS")
 	machines = etcdtest.Inherited()
 	if len(machines) > 0 {
