@@ -296,6 +296,22 @@ func TestJoin_ExitWithoutClose(t *testing.T) {
 	}
 }
 
+// Only a client's last reader waits for the client to leave the door's queue.
+func TestJoin_OnlyTheLastReaderWaits(t *testing.T) {
+	run(t, func(t *testing.T, etcd *server) {
+		s := newJoinScene(etcd)
+		leaving := s.joiner.holdAll(deletes(keys.Door("s") + keys.QueueInfix))
+		s.release()
+		first := s.joining[0].mustHave()
+		s.joining[1].mustHave()
+
+		began := time.Now()
+		require.NoError(t, s.joiner.Unlock(first))
+		require.Zero(t, time.Since(began))
+		passAll(leaving)
+	})
+}
+
 // Only a client that is queued for a reader, behind another client, follows the door.
 func TestJoin_WhoFollowsTheDoor(t *testing.T) {
 	run(t, func(t *testing.T, etcd *server) {
