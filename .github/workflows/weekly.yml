@@ -28,6 +28,7 @@ jobs:
           - bench busy peers
           - alerts controller packages
           - newest
+          - repeat
           - compat
           - command-race
           - versions
