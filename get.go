@@ -49,7 +49,8 @@ func (c Client) Inspect(name string) Report {
 // reader has finished, so give all of a client's readers the same value, such as the replica's
 // name. The writer and the queue appear in a Holder named NAME/.rw/door, where each value starts
 // with "read " or "write ". A writer is listed as the holder there even while it is still waiting
-// for readers to finish.
+// for readers to finish, and a reader that it blocks can appear for a moment, with a Token that is
+// at least the writer's.
 type Holder struct {
 	// Name is the lock's name. Slot 2 of a semaphore is named NAME/.slots/#2, which you can pass to
 	// [Client.Get] and [Client.Follow].

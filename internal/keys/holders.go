@@ -85,6 +85,25 @@ func NewHolder(name string, kv *mvccpb.KeyValue) Holder {
 	return h
 }
 
+// DoorAndReaders takes the result of [Holders] for one read-write lock, and returns its door, whose
+// Token is 0 if it is free, and the readers that hold the lock. It omits a reader that arrived with
+// or after a writer, because that reader backs off, even if the writer is still waiting.
+func DoorAndReaders(name string, all []Holder) (door Holder, readers []Holder) {
+	door.Name = Door(name)
+	for _, h := range all {
+		if h.Name == door.Name {
+			door = h
+		} else {
+			readers = append(readers, h)
+		}
+	}
+
+	if door.Token == 0 || !blocksReaders(door.Value) {
+		return door, readers
+	}
+	return door, slices.DeleteFunc(readers, func(h Holder) bool { return h.Token >= door.Token })
+}
+
 // addWaiters adds the given queue entries to h.Waiters, in the order of the queue.
 func (h *Holder) addWaiters(queue []*mvccpb.KeyValue) {
 	for _, kv := range queue {

@@ -62,6 +62,7 @@ func TestView_Rows(t *testing.T) {
 		kv("doc/.rw/reader/2", "r2", 5, 0xb2),
 		kv("doc/.rw/door/.waiting/b4", "read r3", 6, 0xb4),
 		kv("doc/.rw/door", "write w", 7, 0xb3),
+		kv("doc/.rw/reader/3", "blocked", 8, 0xb4),
 		kv("pool/.slots/#2", "p2", 8, 0xc2),
 		kv("pool/.slots/#0", "p0", 9, 0xc0),
 		kv("pool/.slots/.waiting/c3", "3 p3", 10, 0xc3),
