@@ -1,6 +1,7 @@
 package command
 
 import (
+	"fmt"
 	"path/filepath"
 	"testing"
 
@@ -51,10 +52,11 @@ func TestEmptiedOutput(t *testing.T) {
 func TestOutput_Full(t *testing.T) {
 	t.Parallel()
 	name := etcdtest.NewName()
-	_, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
+	put, err := etcdtest.Connect(t, machines).Put(t.Context(), name, "by hand")
 	require.NoError(t, err)
 
-	for _, args := range []string{"list", "get", "release -force"} {
+	release := fmt.Sprint("release -force -token ", put.Header.Revision)
+	for _, args := range []string{"list", "get", release} {
 		p := launch(t, shell(`exec "$0" `+args+` "$1" >/dev/full`, program, name), machines)
 		require.Equal(t, exitOther, p.status(t), args)
 		require.Contains(t, p.all(t), "no space left on device")
