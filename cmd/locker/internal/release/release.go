@@ -43,8 +43,8 @@ import (
 // revokes those leases. If this program is killed meanwhile, the lock is released when they expire.
 // holders must not be empty.
 //
-// If etcd is out of space, TakeAway can only delete the keys. Other clients cannot acquire the lock
-// in that state, except on etcd versions whose quota ignores nested transactions.
+// TakeAway fails if etcd is out of space. It could only delete the keys, and a waiter could then
+// start before the holders have stopped: a writer that has the door needs no further write.
 func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 	ttls := map[int64]time.Duration{}
 	maxWait := stopGrace
@@ -72,7 +72,7 @@ func TakeAway(c *connect.Conn, holders []state.Holder) (err error) {
 		return err
 	}
 
-	if len(tempLeases) > 0 && terminal.Is(os.Stderr) {
+	if terminal.Is(os.Stderr) {
 		fmt.Fprintln(os.Stderr,
 			"locker: waiting for the holder to notice the loss; the lock will be free within", maxWait)
 	}
@@ -93,8 +93,6 @@ const batchSize = 16
 // the temporary leases of the new keys. Each key lasts for at least maxWait after it was
 // overwritten. If all the holders have changed, evictAll returns a [HolderChangedError]. It calls
 // beforeChange just before it changes each batch of keys.
-//
-// If etcd is out of space, evictAll deletes the keys instead.
 func evictAll(
 	c *connect.Conn, holders []state.Holder, maxWait time.Duration, beforeChange func(),
 ) (tempLeases []int64, err error) {
@@ -108,19 +106,17 @@ func evictAll(
 	for batch := range slices.Chunk(holders, batchSize) {
 		// The tag in the lease's ID tells other clients that no one is working under the lock.
 		tempLease, err := c.Etcd.GrantUnrenewed(requestLimit(c), tempTTL, keys.PlaceholderTag)
-		outOfSpace := errors.Is(err, rpctypes.ErrNoSpace)
-		if err != nil && !outOfSpace {
+		if errors.Is(err, rpctypes.ErrNoSpace) {
+			return nil, fmt.Errorf("cannot release a running holder's lock while etcd is out of space; "+
+				"stop the holder, or clear the NOSPACE alarm first: %w", err)
+		}
+		if err != nil {
 			return nil, c.Explain(err)
 		}
-
-		op := keys.Delete
-		if !outOfSpace {
-			tempLeases = append(tempLeases, tempLease)
-			op = func(key string) *pb.RequestOp { return keys.Put(key, value, tempLease) }
-		}
+		tempLeases = append(tempLeases, tempLease)
 
 		beforeChange()
-		changed, err := changeAll(c, batch, op)
+		changed, err := overwriteAll(c, batch, value, tempLease)
 		if err != nil {
 			// Keys may be using the leases, so revoking them would free the lock too early.
 			return nil, err
@@ -135,13 +131,13 @@ func evictAll(
 	return tempLeases, nil
 }
 
-// changeAll applies op to the key of each holder that is unchanged since it was read, and reports
+// overwriteAll overwrites the key of each holder that is unchanged since it was read, and reports
 // whether there was any. The requests run concurrently, so together they take one timeout at most.
-func changeAll(c *connect.Conn, holders []state.Holder, op func(key string) *pb.RequestOp) (changed bool, err error) {
+func overwriteAll(c *connect.Conn, holders []state.Holder, value string, lease int64) (changed bool, err error) {
 	errs := make([]error, len(holders))
 	var changing sync.WaitGroup
 	for i, h := range holders {
-		changing.Go(func() { errs[i] = changeIfUnmodified(c, h, op(h.Name)) })
+		changing.Go(func() { errs[i] = changeIfUnmodified(c, h, keys.Put(h.Name, value, lease)) })
 	}
 	changing.Wait()
 
