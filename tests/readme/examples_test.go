@@ -86,7 +86,8 @@ func samples(t *testing.T) (all []string) {
 	return all
 }
 
-// A canceled wait can match LockDenied too, so a sample must rule that out before it tests for one.
+// A wait that is canceled, or whose outer lock is lost, can match LockDenied too, so a sample must
+// rule out both before it tests for one.
 func TestCanceledBeforeLockDenied(t *testing.T) {
 	denied := regexp.MustCompile(`errors\.As\w*[\[(].*(LockDenied|&denied)`)
 	checked := 0
@@ -97,8 +98,10 @@ func TestCanceledBeforeLockDenied(t *testing.T) {
 		}
 
 		checked++
-		if !strings.Contains(sample[:at[0]], "context.Canceled") {
-			t.Errorf("a sample takes a cancellation for a timeout:\n%s", sample)
+		for _, interruption := range []string{"context.Canceled", "ErrLost"} {
+			if !strings.Contains(sample[:at[0]], interruption) {
+				t.Errorf("a sample takes %s for a timeout:\n%s", interruption, sample)
+			}
 		}
 	}
 	require.NotZero(t, checked)
