@@ -4,6 +4,7 @@ import (
 	"context"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
@@ -177,6 +178,17 @@ func (m *Member) Compact(ctx context.Context, r *pb.CompactionRequest) (*pb.Comp
 		return nil, err
 	}
 	return &pb.CompactionResponse{Header: m.header()}, nil
+}
+
+// Read applies a read operation as an operator would, and returns the keys that it found. It works
+// even while members are paused.
+func (c *Cluster) Read(op *pb.RequestOp) []*mvccpb.KeyValue {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	r := &pb.TxnRequest{Success: []*pb.RequestOp{op}}
+	resp, _ := c.commit(r, false /* leaseEnded */) // reads of the current revision cannot fail
+	return resp.Responses[0].GetResponseRange().GetKvs()
 }
 
 // Delete deletes a key as an operator would. It works even while members are paused.
