@@ -1,16 +1,25 @@
 package holds
 
-import "github.com/PumpkinSeed/locker/internal/syncutil"
+import (
+	"time"
+
+	"github.com/PumpkinSeed/locker/internal/syncutil"
+)
 
 // JoinAsReader is like [Table.Join] for a reader that waits for a read-write lock's door. Instead
 // of the door, the waiter may get its read lock from another reader in this client.
 //
 // A reader is never passed over, because its turn admits all of this client's readers. They could
 // otherwise starve: a reader joins only after it has found the writer, so it has less time left
-// than the writers around it.
-func (t *Table) JoinAsReader(door string, want Want) *Waiter {
+// than the writers around it. Its deadline, which is zero if it has none, only decides which reader
+// makes the attempt for the others.
+func (t *Table) JoinAsReader(door string, want Want, deadline time.Time) *Waiter {
 	w := newWaiter(want, nil /* quit */, Deadline{})
 	w.Woken = make(chan struct{}, 1)
+	w.readerDeadline = noLimit
+	if !deadline.IsZero() {
+		w.readerDeadline = deadline.Sub(t.epoch)
+	}
 	t.join(door, w)
 	return w
 }
@@ -22,8 +31,8 @@ func (w *Waiter) isReader() bool { return w.Woken != nil }
 // part is the caller's own read lock, or nil if the caller failed to get one.
 //
 //   - If part's whole is still held, every waiting reader gets a new part of that whole.
-//   - Otherwise the first waiting reader gets the door itself, so that it can try to acquire a read
-//     lock. Admit then reports true, and the caller must not release the door.
+//   - Otherwise the reader with the most time left gets the door itself, so that it can try to
+//     acquire a read lock. Admit then reports true, and the caller must not release the door.
 func (t *Table) Admit(door, part *Hold) (passedOn bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -38,7 +47,7 @@ func (t *Table) Admit(door, part *Hold) (passedOn bool) {
 		return false
 	}
 
-	w := r.waiters.firstReader()
+	w := r.waiters.mostPatientReader()
 	if w == nil {
 		return false
 	}
@@ -47,7 +56,7 @@ func (t *Table) Admit(door, part *Hold) (passedOn bool) {
 	return true
 }
 
-// WakeReader signals Woken for the first reader that is waiting for the door, unless that reader is
+// WakeReader signals Woken for the door's waiting reader with the most time left, unless it is
 // already awake. The reader keeps its place while it tries to get a read lock without the door. It
 // then calls [Table.AdmitOthers] and [Table.Leave] if it has succeeded, or else [Table.Resume].
 func (t *Table) WakeReader(door string) {
@@ -58,7 +67,7 @@ func (t *Table) WakeReader(door string) {
 	if r == nil {
 		return
 	}
-	if w := r.waiters.firstReader(); w != nil && !w.awake {
+	if w := r.waiters.mostPatientReader(); w != nil && !w.awake {
 		w.awake = true
 		syncutil.Notify(w.Woken)
 	}
@@ -101,11 +110,24 @@ func (t *Table) admitLocked(r *record, whole *Hold) {
 	}
 }
 
-// firstReader returns the first waiter that is a reader, or nil.
-func (l *waitList) firstReader() *Waiter {
-	w := l.first
-	for w != nil && !w.isReader() {
-		w = l.after(w)
+// mostPatientReader returns the first of the readers with the most time left, or nil. An attempt
+// ends when its reader gives up, and after a long write, the oldest reader is about to.
+func (l *waitList) mostPatientReader() (best *Waiter) {
+	for w := l.first; w != nil; w = l.after(w) {
+		if w.isReader() && (best == nil || w.readerDeadline > best.readerDeadline) {
+			best = w
+		}
 	}
-	return w
+	return best
+}
+
+// readersWant returns the Want of the readers in the list, or own if there are none. They all share
+// one, so that a door that was written for a reader who has given up still serves the others.
+func (l *waitList) readersWant(own Want) Want {
+	for w := l.first; w != nil; w = l.after(w) {
+		if w.isReader() {
+			return w.want
+		}
+	}
+	return own
 }

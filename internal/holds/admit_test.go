@@ -3,6 +3,7 @@ package holds
 import (
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -12,7 +13,7 @@ func TestAdmit(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		reader := f.share("lock", 1)[0]
 		door := f.hold("door", nil)
-		join := func(value string) *Waiter { return f.JoinAsReader("door", Want{Value: value}) }
+		join := func(value string) *Waiter { return f.JoinAsReader("door", Want{Value: value}, time.Time{}) }
 
 		// A reader that holds the lock admits all waiting readers.
 		a := join("read a")
@@ -51,7 +52,7 @@ func TestAdmit(t *testing.T) {
 func TestAdmitOthers_WakesTheAgent(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		part := f.share("lock", 1)[0]
-		f.JoinAsReader("door", Want{Value: "read"})
+		f.JoinAsReader("door", Want{Value: "read"}, time.Time{})
 		synctest.Wait()
 		f.agent("door").TakeWork()
 
@@ -69,8 +70,8 @@ func TestWakeReader(t *testing.T) {
 		part := f.share("lock", 1)[0]
 		door := f.hold("door", nil)
 		writer := f.join("door", "write")
-		first := f.JoinAsReader("door", Want{Value: "read a"})
-		second := f.JoinAsReader("door", Want{Value: "read b"})
+		first := f.JoinAsReader("door", Want{Value: "read a"}, time.Time{})
+		second := f.JoinAsReader("door", Want{Value: "read b"}, time.Time{})
 
 		f.WakeReader("door")
 		require.Len(t, first.Woken, 1)
@@ -89,11 +90,49 @@ func TestWakeReader(t *testing.T) {
 		require.EqualValues(t, 2, f.Counts.Acquired.Load())
 
 		// A read lock that was lost admits no one.
-		third := f.JoinAsReader("door", Want{Value: "read c"})
+		third := f.JoinAsReader("door", Want{Value: "read c"}, time.Time{})
 		f.Lose(f.Status("lock").Hold, errTest)
 		f.AdmitOthers("door", part)
 		for _, w := range []*Waiter{writer, first, third} {
 			require.True(t, f.Leave("door", w))
 		}
+	})
+}
+
+// The reader with the most time left makes the attempt, whether it is the oldest or the newest.
+func TestAdmit_MostTimeLeft(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		door := f.hold("door", nil)
+		join := func(deadline time.Time) *Waiter { return f.JoinAsReader("door", Want{Value: "read"}, deadline) }
+		hurried := join(time.Now().Add(time.Millisecond))
+		unlimited := join(time.Time{})
+		patient := join(time.Now().Add(time.Hour))
+		newest := join(time.Now().Add(time.Second))
+
+		for _, w := range []*Waiter{unlimited, patient, newest, hurried} {
+			f.WakeReader("door")
+			require.Len(t, w.Woken, 1)
+			require.True(t, f.Admit(door, nil))
+			require.Len(t, w.Outcome, 1)
+		}
+	})
+}
+
+// A door that was written for a reader who has given up still serves a reader with another value,
+// but not ahead of a writer.
+func TestJoinAsReader_SharesTheValue(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.reserve("door")
+		f.reserved("door").UseLease(f.lease.Reserve())
+		first := f.JoinAsReader("door", Want{Value: "read a"}, time.Time{})
+		writer := f.join("door", "write")
+		second := f.JoinAsReader("door", Want{Value: "read b"}, time.Time{})
+
+		require.True(t, f.Leave("door", first))
+		require.False(t, f.offer("door", "read a"))
+
+		require.True(t, f.Leave("door", writer))
+		require.True(t, f.offer("door", "read a"))
+		require.Len(t, second.Outcome, 1)
 	})
 }

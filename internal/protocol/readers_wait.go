@@ -16,9 +16,9 @@ import (
 // admits the other readers that are waiting in the same client, and releases the door.
 //
 // Passing the door from one client to the next takes four round trips, so a client that is queued
-// behind others also follows the door. When any reader gets it, the client's first reader tries to
-// join that one. The attempt is the same as a new reader's, so mutual exclusion doesn't depend on
-// the watch.
+// behind others also follows the door. When any reader gets it, one of the client's readers tries
+// to join that one. The attempt is the same as a new reader's, so mutual exclusion doesn't depend
+// on the watch.
 
 // lockWaitReader acquires a read lock. If a writer is in the way, it queues for the door.
 func (c *Client) lockWaitReader(
@@ -83,7 +83,7 @@ func (c *Client) queueAsReader(
 ) (*holds.Hold, holds.Obstacle, error) {
 	door := keys.Door(name)
 	limit := c.etcd.Patiently(outer)
-	waiter := c.names.JoinAsReader(door, holds.Want{Value: keys.Reading + value})
+	waiter := c.names.JoinAsReader(door, holds.Want{Value: keys.Reading + value}, deadlineOf(outer))
 
 	for {
 		h, obstacle, err := c.awaitDoor(limit, door, waiter)
@@ -98,8 +98,8 @@ func (c *Client) queueAsReader(
 	}
 }
 
-// wakeReaders wakes the first waiting reader whenever any reader gets the door, until stop is
-// called. If the door can't be followed, the readers just wait for their turn.
+// wakeReaders wakes a waiting reader whenever any reader gets the door, until stop is called. If
+// the door can't be followed, the readers just wait for their turn.
 func (c *Client) wakeReaders(door string) (stop func()) {
 	_, stop = c.Follow(door, func(kv *mvccpb.KeyValue) {
 		if kv != nil && !keys.Writes(kv) {

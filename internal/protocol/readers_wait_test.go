@@ -346,3 +346,84 @@ func TestJoin_CostsAfterward(t *testing.T) {
 		require.LessOrEqual(t, len(s.joiner.takeSent()), len(unblocked.takeSent()))
 	})
 }
+
+// startReadWithin is like startRead for a call with a time limit.
+func (c *client) startReadWithin(limit time.Duration) *waiter {
+	w := c.startCall("s", func(ctx context.Context) (*holds.Hold, holds.Obstacle, error) {
+		ctx, cancel := context.WithTimeout(ctx, limit)
+		defer cancel()
+		return c.LockWaitRW(ctx, "s", c.name, asReader)
+	})
+	time.Sleep(soon)
+	return w
+}
+
+// A reader that is about to time out doesn't keep one without a limit from joining, whether it
+// arrived before that one or after.
+func TestJoin_BesideAHurriedReader(t *testing.T) {
+	for _, hurriedFirst := range []bool{true, false} {
+		run(t, func(t *testing.T, etcd *server) {
+			held := etcd.newClient("holder").startWrite()
+			etcd.newClient("reader").startRead()
+			etcd.newClient("writer").startWrite()
+
+			joiner := etcd.newClient("joiner")
+			var patient *waiter
+			if !hurriedFirst {
+				patient = joiner.startRead()
+			}
+			deadline := time.Now().Add(time.Second)
+			joiner.startReadWithin(time.Second)
+			if hurriedFirst {
+				patient = joiner.startRead()
+			}
+
+			// That leaves time for the release and the wake-up, but not for the attempt.
+			time.Sleep(time.Until(deadline) - 5*latency)
+			require.NoError(t, held.client.Unlock(held.hold))
+			patient.mustHave()
+		})
+	}
+}
+
+// A reader with more time left arrives while another is awake, and is woken too. Each gets exactly
+// one read lock, whether or not their attempt precedes the next writer.
+func TestJoin_TwoReadersAwake(t *testing.T) {
+	for _, inTime := range []bool{true, false} {
+		run(t, func(t *testing.T, etcd *server) {
+			held := etcd.newClient("holder").startWrite()
+			reader, joiner := etcd.newClient("reader"), etcd.newClient("joiner")
+			read, write := reader.startRead(), etcd.newClient("writer").startWrite()
+			calls := []*waiter{joiner.startReadWithin(time.Minute), joiner.startReadWithin(time.Hour)}
+
+			// The last reader has found the writer, but queues only after the first wake-up.
+			yielding := joiner.holdAll(deletes(readersOfS))
+			calls = append(calls, joiner.startRead())
+			attempts := joiner.holdAll(puts(readersOfS))
+			handoff := reader.holdAll(puts(keys.Door("s")))
+			held.mustHaveAndRelease()
+			time.Sleep(soon)
+			passAll(yielding)
+			time.Sleep(soon)
+			joiner.names.WakeReader(keys.Door("s")) // as when another reader gets the door
+			time.Sleep(soon)
+
+			if inTime {
+				passAll(attempts)
+				joiner.mustServeAndCount(calls)
+				passAll(handoff)
+				read.mustHaveAndRelease()
+				write.mustHaveAndRelease()
+			} else {
+				passAll(handoff)
+				read.mustHaveAndRelease()
+				write.mustHave()
+				passAll(attempts)
+				time.Sleep(soon)
+				write.mustHaveAndRelease()
+				joiner.mustServeAndCount(calls)
+			}
+			require.Zero(t, etcd.keyCount())
+		})
+	}
+}

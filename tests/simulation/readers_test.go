@@ -107,3 +107,121 @@ func TestReaders_BesideWrites(t *testing.T) {
 		assert.Zero(t, failedWrites.Load(), "failed writes")
 	})
 }
+
+// startReads calls read at random times, at the given rate per second, until the time d has passed.
+// Each call has its own goroutine in running, and gets a random replica and the call's number.
+func (a *api) startReads(
+	running *sync.WaitGroup, replicas []locker.Client, rate float64, d time.Duration,
+	read func(lock locker.RWLock, number int),
+) {
+	random := a.net.Rand("reads", d)
+	for i, until := 0, time.Now().Add(d); time.Now().Before(until); i++ {
+		lock := pick(random, replicas...).ReadLock("catalog")
+		running.Go(func() { read(lock, i) })
+
+		gap := random.ExpFloat64() / rate
+		time.Sleep(time.Duration(gap * float64(time.Second)))
+	}
+}
+
+// After a long write, each replica's oldest reader is about to time out. The readers that have time
+// left still succeed, although no new one arrives to make an attempt for them.
+func TestReaders_AfterALongWrite(t *testing.T) {
+	const (
+		readsPerSecond = 100 // per replica
+		roundTrip      = 30 * time.Millisecond
+		writeTime      = 2500 * time.Millisecond
+		enoughTime     = 300 * time.Millisecond
+		runs           = 10
+	)
+	for _, c := range []struct {
+		replicas     int
+		valuePerCall bool
+	}{{3, false}, {3, true}, {1, true}} {
+		t.Run(fmt.Sprintf("%+v", c), func(t *testing.T) {
+			var reads, failed atomic.Int64 // of those with enoughTime left when the write ends
+			for run := range runs {
+				api{wait: time.Second}.run(t, run, func(a *api) {
+					t, ctx := a.t, a.t.Context()
+					replicas := a.connect(c.replicas, roundTrip)
+					held := a.connect(1, roundTrip)[0].WriteLock("catalog").Lock(ctx, "migration")
+					require.True(t, held.Held())
+					writeEnd := time.Now().Add(writeTime)
+
+					var running sync.WaitGroup
+					rate := float64(c.replicas * readsPerSecond)
+					a.startReads(&running, replicas, rate, writeTime, func(lock locker.RWLock, number int) {
+						value := "v"
+						if c.valuePerCall {
+							value = fmt.Sprint(number)
+						}
+
+						timeLeft := time.Now().Add(a.wait).Sub(writeEnd)
+						err := lock.Do(ctx, value, workFor(readTime))
+						if timeLeft < enoughTime {
+							return
+						}
+						reads.Add(1)
+						if err != nil {
+							failed.Add(1)
+						}
+					})
+
+					assert.NoError(t, held.Unlock())
+					running.Wait()
+				})
+			}
+
+			t.Logf("%d of %d reads failed", failed.Load(), reads.Load())
+			require.Positive(t, reads.Load())
+			require.LessOrEqual(t, failed.Load(), reads.Load()/100)
+		})
+	}
+}
+
+// A patient reader joins another client's reader ahead of the next write, although its own client's
+// readers keep arriving with too little time for an attempt.
+func TestReaders_BesideShortLimits(t *testing.T) {
+	const (
+		readsPerSecond = 100
+		roundTrip      = 30 * time.Millisecond
+		writeTime      = 1500 * time.Millisecond
+	)
+	for run := range 40 {
+		limit := time.Duration(2+run%5) * roundTrip
+		api{wait: time.Minute}.run(t, run, func(a *api) {
+			t, ctx := a.t, a.t.Context()
+			clients := a.connect(3, roundTrip)
+			holder, writer, replica := clients[0], clients[1], clients[2]
+			ahead := a.connect(1, 2*roundTrip)[0] // keeps the door for long enough to be joined
+			held := holder.WriteLock("catalog").Lock(ctx, "holder")
+			require.True(t, held.Held())
+
+			var running sync.WaitGroup
+			enqueue := func(lock locker.RWLock, work func()) {
+				running.Go(func() {
+					assert.NoError(t, lock.Do(ctx, "v", func(context.Context, int64) error {
+						work()
+						return nil
+					}))
+				})
+				time.Sleep(time.Second)
+			}
+
+			var wasRead atomic.Bool
+			enqueue(ahead.ReadLock("catalog"), func() { time.Sleep(readTime) })
+			enqueue(writer.WriteLock("catalog"), func() { assert.True(t, wasRead.Load(), "with a limit of %v", limit) })
+			enqueue(replica.ReadLock("catalog"), func() { wasRead.Store(true) })
+
+			running.Go(func() {
+				time.Sleep(writeTime)
+				assert.NoError(t, held.Unlock())
+			})
+			hurried := []locker.Client{replica.WaitAtMost(limit)}
+			a.startReads(&running, hurried, readsPerSecond, writeTime, func(lock locker.RWLock, number int) {
+				lock.Do(ctx, fmt.Sprint(number), workFor(readTime)) // most of these time out
+			})
+			running.Wait()
+		})
+	}
+}
