@@ -87,7 +87,11 @@ func (c *Client) queueAsReader(
 
 	for {
 		h, obstacle, err := c.awaitDoor(limit, door, waiter)
-		if !errors.Is(err, errWoken) {
+		woken := errors.Is(err, errWoken)
+		if err == nil || woken {
+			c.writers.forget(name) // the writer has left, so the next attempt needn't ask
+		}
+		if !woken {
 			return h, obstacle, err
 		}
 

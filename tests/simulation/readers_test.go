@@ -225,3 +225,54 @@ func TestReaders_BesideShortLimits(t *testing.T) {
 		})
 	}
 }
+
+// A busy fleet stops writing to etcd during a long write, whether or not its readers wait.
+func TestReaders_DuringALongWrite(t *testing.T) {
+	const (
+		replicas       = 10
+		readsPerSecond = 150 * replicas
+		roundTrip      = 3 * time.Millisecond
+		onset          = 1500 * time.Millisecond // of the write
+		period         = 2 * time.Second
+	)
+	for method, read := range map[string]func(locker.RWLock, context.Context){
+		"Do":    func(l locker.RWLock, ctx context.Context) { l.Do(ctx, "v", workFor(readTime)) },
+		"TryDo": func(l locker.RWLock, ctx context.Context) { l.TryDo(ctx, "v", workFor(readTime)) },
+	} {
+		t.Run(method, func(t *testing.T) {
+			api{wait: time.Second}.run(t, 0, func(a *api) {
+				t, ctx := a.t, a.t.Context()
+				clients := a.connect(1+replicas, roundTrip)
+				writer := clients[0]
+
+				var running sync.WaitGroup
+				defer running.Wait()
+				running.Go(func() {
+					const margin = time.Second // for the writer to get the lock
+					a.startReads(&running, clients[1:], readsPerSecond, 2*period+onset+margin,
+						func(lock locker.RWLock, _ int) { read(lock, ctx) })
+				})
+
+				// A fencing token is a revision, so two of them show how many lie in between.
+				revisionsPerSecond := func() float64 {
+					first := writer.TryLock(ctx, fmt.Sprint(time.Now()), "v")
+					time.Sleep(period)
+					last := writer.TryLock(ctx, fmt.Sprint(time.Now()), "v")
+					require.True(t, first.Held() && last.Held())
+					return float64(last.Token-first.Token-1) / period.Seconds()
+				}
+
+				before := revisionsPerSecond()
+				held := writer.WriteLock("catalog").LockWait(ctx, "migration")
+				require.NoError(t, held.Err)
+				time.Sleep(onset)
+				during := revisionsPerSecond()
+				require.NoError(t, held.Unlock())
+
+				t.Logf("%.0f revisions per second before the write, and %.0f during it", before, during)
+				require.Positive(t, before)
+				require.LessOrEqual(t, during, 20.0)
+			})
+		})
+	}
+}
