@@ -140,7 +140,7 @@ func (a *agent) attempt() (res result, want holds.Want) {
 	}
 
 	// The head of the queue gets the door next, so it has no other reader to join.
-	if a.entry.Predecessor != nil && keys.ModeOf(a.Name, want.Value) == "read" {
+	if a.entry.Predecessor != nil && keys.IsForReader(a.Name, want.Value) {
 		stop := a.client.wakeReaders(a.Name)
 		defer stop()
 	}
