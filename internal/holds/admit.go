@@ -58,7 +58,7 @@ func (t *Table) Admit(door, part *Hold) (passedOn bool) {
 
 // WakeReader signals Woken for the door's waiting reader with the most time left, unless it is
 // already awake. The reader keeps its place while it tries to get a read lock without the door. It
-// then calls [Table.AdmitOthers] and [Table.Leave] if it has succeeded, or else [Table.Resume].
+// then calls [Table.AdmitOthers] and [Table.Leave] if it has succeeded, or else [Table.MarkAsleep].
 func (t *Table) WakeReader(door string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -85,8 +85,8 @@ func (t *Table) AdmitOthers(door string, part *Hold) {
 	}
 }
 
-// Resume records that the woken reader w has failed to get a read lock, and is just waiting again.
-func (t *Table) Resume(w *Waiter) {
+// MarkAsleep records that the woken reader w has failed to get a read lock, and can be woken again.
+func (t *Table) MarkAsleep(w *Waiter) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w.awake = false

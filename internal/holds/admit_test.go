@@ -79,7 +79,7 @@ func TestWakeReader(t *testing.T) {
 		f.WakeReader("door")
 		require.Empty(t, first.Woken)
 
-		f.Resume(first)
+		f.MarkAsleep(first)
 		f.WakeReader("door")
 		require.Len(t, first.Woken, 1)
 		require.Empty(t, second.Woken)

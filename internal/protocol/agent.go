@@ -141,7 +141,7 @@ func (a *agent) attempt() (res result, want holds.Want) {
 
 	// The head of the queue gets the door next, so it has no other reader to join.
 	if a.entry.Predecessor != nil && keys.IsForReader(a.Name, want.Value) {
-		stop := a.client.wakeReaders(a.Name)
+		stop := a.client.followDoor(a.Name)
 		defer stop()
 	}
 	return a.awaitTurn()

@@ -28,19 +28,19 @@ func (c *Client) lockWaitReader(
 
 	var waitedFor holds.Obstacle
 	for h == nil && err == nil { // a writer is in the way
-		door, obstacle, doorErr := c.queueAsReader(outer, name, value, calledAt)
-		if doorErr != nil {
+		doorOrReadLock, obstacle, waitErr := c.queueAsReader(outer, name, value, calledAt)
+		if waitErr != nil {
 			// If the wait failed before it saw a holder, report the writer as a past obstacle. When
 			// it cleared is unknown, so the start of the call stands in.
 			lastSeen := holds.Obstacle{Holder: writer, HolderIsStale: true, Cleared: calledAt}
-			return nil, obstacle.Or(lastSeen), doorErr
+			return nil, obstacle.Or(lastSeen), waitErr
 		}
 		waitedFor = holds.HeldBy(writer).Past()
 
-		if door.Name != keys.Door(name) {
-			// This reader has joined another one, so the Hold is already the read lock.
-			return door, waitedFor, nil
+		if doorOrReadLock.Name != keys.Door(name) { // this reader has joined another one
+			return doorOrReadLock, waitedFor, nil
 		}
+		door := doorOrReadLock
 
 		// Share the read lock with this client's other waiting readers. If the attempt fails, Admit
 		// passes the door to one of them instead.
@@ -102,9 +102,9 @@ func (c *Client) queueAsReader(
 	}
 }
 
-// wakeReaders wakes a waiting reader whenever any reader gets the door, until stop is called. If
-// the door can't be followed, the readers just wait for their turn.
-func (c *Client) wakeReaders(door string) (stop func()) {
+// followDoor follows the door until stop is called, and wakes a waiting reader whenever any reader
+// gets it. If the door can't be followed, the readers just wait for their turn.
+func (c *Client) followDoor(door string) (stop func()) {
 	_, stop = c.Follow(door, func(kv *mvccpb.KeyValue) {
 		if kv != nil && !keys.Writes(kv) {
 			c.names.WakeReader(door)
@@ -121,7 +121,7 @@ func (c *Client) joinReaders(
 ) *holds.Hold {
 	h, _, _ := c.lockReader(outer, name, value, calledAt) // a lasting error recurs in w's own turn
 	if h == nil {
-		c.names.Resume(w)
+		c.names.MarkAsleep(w)
 		return nil
 	}
 
