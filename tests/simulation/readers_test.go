@@ -235,13 +235,14 @@ func TestReaders_DuringALongWrite(t *testing.T) {
 		onset          = 1500 * time.Millisecond // of the write
 		period         = 2 * time.Second
 	)
-	for method, read := range map[string]func(locker.RWLock, context.Context){
-		"Do":    func(l locker.RWLock, ctx context.Context) { l.Do(ctx, "v", workFor(readTime)) },
-		"TryDo": func(l locker.RWLock, ctx context.Context) { l.TryDo(ctx, "v", workFor(readTime)) },
+	ctx := context.Background() // with the overlay, t.Context can't have this many children
+	for method, read := range map[string]func(locker.RWLock, int){
+		"Do":    func(l locker.RWLock, _ int) { l.Do(ctx, "v", workFor(readTime)) },
+		"TryDo": func(l locker.RWLock, _ int) { l.TryDo(ctx, "v", workFor(readTime)) },
 	} {
 		t.Run(method, func(t *testing.T) {
 			api{wait: time.Second}.run(t, 0, func(a *api) {
-				t, ctx := a.t, a.t.Context()
+				t := a.t
 				clients := a.connect(1+replicas, roundTrip)
 				writer := clients[0]
 
@@ -249,8 +250,7 @@ func TestReaders_DuringALongWrite(t *testing.T) {
 				defer running.Wait()
 				running.Go(func() {
 					const margin = time.Second // for the writer to get the lock
-					a.startReads(&running, clients[1:], readsPerSecond, 2*period+onset+margin,
-						func(lock locker.RWLock, _ int) { read(lock, ctx) })
+					a.startReads(&running, clients[1:], readsPerSecond, 2*period+onset+margin, read)
 				})
 
 				// A fencing token is a revision, so two of them show how many lie in between.
