@@ -363,7 +363,8 @@ func (c *client) startReadWithin(limit time.Duration) *waiter {
 func TestJoin_BesideAHurriedReader(t *testing.T) {
 	for _, hurriedFirst := range []bool{true, false} {
 		run(t, func(t *testing.T, etcd *server) {
-			held := etcd.newClient("holder").startWrite()
+			holder := etcd.newClient("holder")
+			held := holder.startWrite().mustHave()
 			etcd.newClient("reader").startRead()
 			etcd.newClient("writer").startWrite()
 
@@ -380,7 +381,7 @@ func TestJoin_BesideAHurriedReader(t *testing.T) {
 
 			// That leaves time for the release and the wake-up, but not for the attempt.
 			time.Sleep(time.Until(deadline) - 5*latency)
-			require.NoError(t, held.client.Unlock(held.hold))
+			require.NoError(t, holder.Unlock(held))
 			patient.mustHave()
 		})
 	}
