@@ -17,7 +17,8 @@ import (
 )
 
 // A joinScene is a read-write lock that a writer holds. Its queue has a reader, then another
-// writer, and then the joiner, a client with three readers.
+// writer, and then the joiner, a client with three readers. The last of those is the one to be
+// woken, and the first one gets the door.
 type joinScene struct {
 	reader, writer, joiner *client
 	read, write            *waiter
@@ -62,7 +63,7 @@ func TestJoin(t *testing.T) {
 	run(t, func(t *testing.T, etcd *server) {
 		s := newJoinScene(etcd)
 		s.release()
-		joined := s.joining[2].mustHave()
+		joined := s.joining[0].mustHave()
 		contended := s.joiner.Contended(joined)
 
 		s.read.mustHaveAndRelease()
@@ -144,6 +145,7 @@ func TestJoin_Disturbed(t *testing.T) {
 	}{
 		"nothing":        {disturb: func(*server, joinScene) {}, reads: 3},
 		"first gives up": {disturb: func(_ *server, s joinScene) { s.joining[0].giveUp() }, reads: 2},
+		"woken gives up": {disturb: func(_ *server, s joinScene) { s.joining[2].giveUp() }, reads: 2},
 		"all give up": {disturb: func(_ *server, s joinScene) {
 			for _, w := range s.joining {
 				w.giveUp()
@@ -223,6 +225,10 @@ func (w *waiter) useBriefly() {
 func TestJoin_DoorArrivesDuringAHungAttempt(t *testing.T) {
 	run(t, func(t *testing.T, etcd *server) {
 		s := newJoinScene(etcd)
+		for i := 1; i < len(s.joining); i++ { // make the first reader the most patient one
+			s.joining[i].giveUp()
+			s.joining[i] = s.joiner.startReadWithin(time.Hour)
+		}
 		later := etcd.newClient("later").startWrite()
 		attempts := s.joiner.holdAll(puts(readersOfS))
 		s.release()
@@ -241,7 +247,7 @@ func TestJoin_DoorArrivesDuringAHungAttempt(t *testing.T) {
 }
 
 // The queue entry has the value of a reader that has left, and a later reader has that value too.
-// The door arrives while the first reader is trying to join, and no one gets two read locks.
+// The door arrives while the woken reader is trying to join, and no one gets two read locks.
 func TestJoin_EntryIsForAnotherReader(t *testing.T) {
 	run(t, func(t *testing.T, etcd *server) {
 		held := etcd.newClient("holder").startWrite()
@@ -249,8 +255,10 @@ func TestJoin_EntryIsForAnotherReader(t *testing.T) {
 
 		joiner := etcd.newClient("joiner")
 		var calls []*waiter
-		for _, value := range []string{"b", "a", "b"} {
+		for i, value := range []string{"b", "a", "b"} {
 			calls = append(calls, joiner.startCall("s", func(ctx context.Context) (*holds.Hold, holds.Obstacle, error) {
+				ctx, cancel := context.WithTimeout(ctx, time.Hour>>i) // the oldest is the one to be woken
+				defer cancel()
 				return joiner.LockWaitRW(ctx, "s", value, asReader)
 			}))
 			time.Sleep(soon)

@@ -36,6 +36,7 @@ type api struct {
 	slots      int
 	work       time.Duration // replaces apiTime unless it is 0
 	wait       time.Duration // replaces apiWait unless it is 0
+	unlimited  bool          // the replicas don't use WaitAtMost, so calls have no deadline
 	period     time.Duration // how long calls keep arriving once a backlog has had time to build up
 	commitTime time.Duration // how much longer a write takes than a read
 	stalls     bool          // the test makes etcd unresponsive for a while
@@ -102,7 +103,10 @@ func (a *api) connect(n int, roundTrip time.Duration) (replicas []locker.Client)
 		c, err := locker.NewFromConfig(context.Background(), config, 15)
 		require.NoError(a.t, err)
 		a.t.Cleanup(func() { c.Close() })
-		replicas = append(replicas, c.WaitAtMost(a.wait))
+		if !a.unlimited {
+			c = c.WaitAtMost(a.wait)
+		}
+		replicas = append(replicas, c)
 	}
 	return replicas
 }

@@ -124,41 +124,65 @@ func (a *api) startReads(
 	}
 }
 
-// After a long write, each replica's oldest reader is about to time out. The readers that have time
-// left still succeed, although no new one arrives to make an attempt for them.
+// After a long write, each replica's oldest reader is about to time out, or to hang up. The readers
+// that have time left still succeed, even if no new one arrives to make an attempt for them.
 func TestReaders_AfterALongWrite(t *testing.T) {
 	const (
-		readsPerSecond = 100 // per replica
-		roundTrip      = 30 * time.Millisecond
-		writeTime      = 2500 * time.Millisecond
-		enoughTime     = 300 * time.Millisecond
-		runs           = 10
+		writeTime  = 2500 * time.Millisecond
+		enoughTime = 300 * time.Millisecond
+		near, far  = 8 * time.Millisecond, 30 * time.Millisecond
 	)
-	for _, c := range []struct {
-		replicas     int
-		valuePerCall bool
-	}{{3, false}, {3, true}, {1, true}} {
-		t.Run(fmt.Sprintf("%+v", c), func(t *testing.T) {
-			var reads, failed atomic.Int64 // of those with enoughTime left when the write ends
-			for run := range runs {
-				api{wait: time.Second}.run(t, run, func(a *api) {
-					t, ctx := a.t, a.t.Context()
-					replicas := a.connect(c.replicas, roundTrip)
-					held := a.connect(1, roundTrip)[0].WriteLock("catalog").Lock(ctx, "migration")
+	for name, c := range map[string]struct {
+		replicas       int
+		readsPerSecond int // per replica
+		roundTrip      time.Duration
+		runs           int
+		valuePerCall   bool
+		hangUp         bool          // callers cancel their context instead of having a deadline
+		trafficAfter   time.Duration // how long new reads keep arriving after the write
+	}{
+		"one value":        {replicas: 3, readsPerSecond: 100, roundTrip: far, runs: 10},
+		"a value per call": {replicas: 3, readsPerSecond: 100, roundTrip: far, runs: 10, valuePerCall: true},
+		"one replica":      {replicas: 1, readsPerSecond: 100, roundTrip: far, runs: 10, valuePerCall: true},
+
+		"hang-ups, and more traffic": {
+			replicas: 1, readsPerSecond: 100, roundTrip: far, runs: 10, hangUp: true, trafficAfter: time.Second,
+		},
+		"hang-ups in busy replicas": {replicas: 3, readsPerSecond: 500, roundTrip: near, runs: 3, hangUp: true},
+		"hang-ups in many replicas": {replicas: 10, readsPerSecond: 100, roundTrip: far, runs: 3, hangUp: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var reads, failed atomic.Int64 // of those that wait for the write, and have enoughTime left
+			for run := range c.runs {
+				api{wait: time.Second, unlimited: c.hangUp}.run(t, run, func(a *api) {
+					t := a.t
+					replicas := a.connect(c.replicas, c.roundTrip)
+					held := a.connect(1, c.roundTrip)[0].WriteLock("catalog").Lock(t.Context(), "migration")
 					require.True(t, held.Held())
 					writeEnd := time.Now().Add(writeTime)
 
 					var running sync.WaitGroup
-					rate := float64(c.replicas * readsPerSecond)
-					a.startReads(&running, replicas, rate, writeTime, func(lock locker.RWLock, number int) {
+					running.Go(func() {
+						time.Sleep(writeTime)
+						assert.NoError(t, held.Unlock())
+					})
+
+					rate := float64(c.replicas * c.readsPerSecond)
+					a.startReads(&running, replicas, rate, writeTime+c.trafficAfter, func(lock locker.RWLock, number int) {
 						value := "v"
 						if c.valuePerCall {
 							value = fmt.Sprint(number)
 						}
 
+						ctx, cancel := context.WithCancel(context.Background())
+						defer cancel()
+						if c.hangUp {
+							defer time.AfterFunc(a.wait, cancel).Stop()
+						}
+
 						timeLeft := time.Now().Add(a.wait).Sub(writeEnd)
 						err := lock.Do(ctx, value, workFor(readTime))
-						if timeLeft < enoughTime {
+						if timeLeft < enoughTime || timeLeft > a.wait {
 							return
 						}
 						reads.Add(1)
@@ -166,8 +190,6 @@ func TestReaders_AfterALongWrite(t *testing.T) {
 							failed.Add(1)
 						}
 					})
-
-					assert.NoError(t, held.Unlock())
 					running.Wait()
 				})
 			}
