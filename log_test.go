@@ -168,3 +168,58 @@ func TestDefaultLogger_HealthyShare(t *testing.T) {
 		require.Empty(t, logged())
 	})
 }
+
+// A standby that can't take over because etcd is out of space says so once a minute, however many
+// calls it has, and takes over once the alarm is cleared.
+func TestWithLogger_OutOfSpace(t *testing.T) {
+	type work = func(context.Context, int64) error
+	for what, call := range map[string]func(ctx context.Context, c locker.Client, name string, fn work){
+		"Lead": func(ctx context.Context, c locker.Client, name string, fn work) { c.Lead(ctx, name, "v", fn) },
+		"Once": func(ctx context.Context, c locker.Client, name string, fn work) {
+			c.Once(ctx, name, "v", time.Now(), fn)
+		},
+		"Schedule": func(ctx context.Context, c locker.Client, name string, fn work) {
+			c.Schedule(ctx, name, "v", every(10*time.Second), func(ctx context.Context, _ time.Time, token int64) error {
+				return fn(ctx, token)
+			})
+		},
+		"Share": func(ctx context.Context, c locker.Client, name string, fn work) {
+			c.Share(ctx, name, "v", 1, func(ctx context.Context, _ int, token int64) error { return fn(ctx, token) })
+		},
+	} {
+		t.Run(what, func(t *testing.T) {
+			simulate(t, func(t *testing.T, server *lockertest.Server) {
+				var working atomic.Int64
+				startTwo := func(c locker.Client) {
+					for _, name := range []string{"a", "b"} {
+						go call(t.Context(), c, name, func(ctx context.Context, _ int64) error {
+							working.Add(1)
+							defer working.Add(-1)
+							<-ctx.Done()
+							return ctx.Err()
+						})
+					}
+					time.Sleep(30 * time.Second)
+				}
+
+				var logged bytes.Buffer
+				handler := slog.NewTextHandler(&logged, &slog.HandlerOptions{Level: slog.LevelWarn})
+				active := server.NewClient()
+				startTwo(active)
+				startTwo(server.NewClient(locker.WithLogger(slog.New(handler))))
+
+				setNoSpaceAlarm(t, server, pb.AlarmRequest_ACTIVATE)
+				require.NoError(t, active.Close())
+				time.Sleep(110 * time.Second)
+				require.Zero(t, working.Load())
+
+				setNoSpaceAlarm(t, server, pb.AlarmRequest_DEACTIVATE)
+				time.Sleep(2 * time.Minute)
+				synctest.Wait()
+				require.EqualValues(t, 2, working.Load())
+				require.Equal(t, 2, strings.Count(logged.String(), `msg="locker: etcd is out of space"`), logged.String())
+				require.NotContains(t, logged.String(), "partition worker failed")
+			})
+		})
+	}
+}
