@@ -25,7 +25,8 @@ var getCommand = command{
 Prints the value that the holder stored in the lock, followed by a newline. If
 readers hold the lock, prints one line per reader. On a terminal, a value that
 contains control characters is quoted. Exits with status 1 if the lock is not
-held.
+held. If a key without a lease has the name of a read-write lock, such as the
+data that it guards, that key is shown instead of the lock's holders.
 
 For a job, NAME/.once holds the last completed tick, which is printed in local
 time on a terminal and in UTC otherwise.`,

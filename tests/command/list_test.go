@@ -183,7 +183,7 @@ func TestList_Terminal(t *testing.T) {
 	})
 	etcdtest.ReceiveWithin(t, began, soon)
 
-	require.Regexp(t, `^NAME blocked by a key without a lease: by hand
+	require.Regexp(t, `^NAME plain lock blocked by a key without a lease: by hand
 NAME/b held by reader r
 NAME/b waiting: writer w
 NAME/c/.slots/#0 held by s

@@ -180,9 +180,9 @@ func awaitAll(c *connect.Conn, key string, ttls map[int64]time.Duration) {
 
 	if anyStuck.Load() {
 		fmt.Fprintln(os.Stderr, "locker: the previous holder kept renewing its lease, "+
-			"which is normal for a Go service; "+
-			"if it is a `locker run`, some of its processes may have survived SIGKILL "+
-			"and may run alongside the next holder")
+			"and may still be working alongside the next holder; "+
+			"renewing is normal for a Go service, but check that its work isn't stuck; "+
+			"if it is a `locker run`, some of its processes may have survived SIGKILL")
 	}
 }
 
