@@ -18,8 +18,9 @@ Unresponsive holders come first, then failing jobs, the locks with the most
 waiters, the locks that have been held longest, and idle jobs.
 
   HOLDER    Who holds the lock, or who last ran an idle job. "no lease" marks
-            a key that blocks only the plain lock, and may be data. If there
-            is room, "detached" marks a lock that no client keeps alive.
+            a key that blocks a lock, but may be data; see locker help list.
+            If there is room, "detached" marks a lock that no client keeps
+            alive.
   HELD      How long the lock has been held. >5m means at least 5m: top did
             not see it acquired. Detaching a lock restarts this time.
   WAITING   The number of waiters, followed by the first waiter and, if there
