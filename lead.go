@@ -20,10 +20,10 @@ import (
 // It returns [ErrClosed] if the client is closed. As in [Client.Do], the error from a failed
 // release, such as [ErrLost], is joined to fn's result.
 //
-// Lead keeps retrying through an etcd outage or a restore from backup, and with a warning while
-// etcd is out of space. If etcd rejects its first requests for another reason, such as a missing
-// permission, Lead returns that error immediately. If etcd starts rejecting requests later, Lead
-// logs a warning, and returns the error only if it persists for a minute.
+// Lead keeps retrying through an etcd outage or a restore from backup. It also retries, and logs a
+// warning, while etcd is out of space. If etcd rejects its first requests for another reason, such
+// as a missing permission, Lead returns that error immediately. If etcd starts rejecting requests
+// later, Lead logs a warning, and returns the error only if it persists for a minute.
 func (c Client) Lead(ctx context.Context, name, value string, fn func(ctx context.Context, token int64) error) error {
 	name, value = own(name), own(value)
 	if fn == nil {
