@@ -146,6 +146,7 @@ func TestPartition_Watch(t *testing.T) {
 
 		heal := server.Partition(a)
 		began := time.Now()
+		require.NoError(t, b.Lock("a", "small", nil).Unlock())
 		large := strings.Repeat("x", 500<<10)
 		for range 5 { // more than the connection buffers
 			require.NoError(t, b.Lock("a", large, nil).Unlock())
@@ -177,6 +178,7 @@ func TestPartition_Overlapping(t *testing.T) {
 		healFirst()
 		healFirst()
 		require.ErrorIs(t, client.Lock("a", "1", nil).Err, locker.ErrNoAnswer)
+		require.Equal(t, locker.Success, server.NewClient().Inspect("a").Msg, "the request reached the server")
 
 		healSecond()
 		require.True(t, client.Lock("b", "1", nil).Held())
