@@ -84,20 +84,20 @@ var cancelables = map[string]cancelable{
 			return nil
 		})
 	}},
-	"Semaphore.Lock": {behind: []string{"slot"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.Semaphore("a", 2).Lock(ctx, "v"))
+	"Semaphore.TryLock": {behind: []string{"slot"}, call: func(ctx context.Context, c *canceler) error {
+		return unlocked(c.Semaphore("a", 2).TryLock(ctx, "v"))
 	}},
 	"Semaphore.LockWait": {behind: []string{"slot"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.Semaphore("a", 1).LockWait(ctx, "v"))
 	}},
-	"ReadLock.Lock": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.ReadLock("a").Lock(ctx, "v"))
+	"ReadLock.TryLock": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
+		return unlocked(c.ReadLock("a").TryLock(ctx, "v"))
 	}},
 	"ReadLock.LockWait": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.ReadLock("a").LockWait(ctx, "v"))
 	}},
-	"WriteLock.Lock": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.WriteLock("a").Lock(ctx, "v"))
+	"WriteLock.TryLock": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
+		return unlocked(c.WriteLock("a").TryLock(ctx, "v"))
 	}},
 	"WriteLock.LockWait": {behind: []string{"reader", "writer"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.WriteLock("a").LockWait(ctx, "v"))

@@ -163,9 +163,9 @@ func TestDetach_Rejected(t *testing.T) {
 		rejected(ctx, r, 365*24*time.Hour+1, "longer than a year")
 		rejected(nil, r, time.Minute, "nil context")
 
-		rejected(ctx, must(t, c.Semaphore("s", 2).Lock(ctx, "v")), time.Minute, "not a semaphore slot")
-		rejected(ctx, must(t, c.ReadLock("r").Lock(ctx, "v")), time.Minute, "not a read-write lock")
-		rejected(ctx, must(t, c.WriteLock("w").Lock(ctx, "v")), time.Minute, "not a read-write lock")
+		rejected(ctx, must(t, c.Semaphore("s", 2).TryLock(ctx, "v")), time.Minute, "not a semaphore slot")
+		rejected(ctx, must(t, c.ReadLock("r").TryLock(ctx, "v")), time.Minute, "not a read-write lock")
+		rejected(ctx, must(t, c.WriteLock("w").TryLock(ctx, "v")), time.Minute, "not a read-write lock")
 
 		ran, err := c.Once(ctx, "job", "v", time.Now(), func(ctx context.Context, _ int64) error {
 			rejected(ctx, locker.ReportFromContext(ctx, "job"), time.Minute, "not the lock of a job")
@@ -371,7 +371,7 @@ func TestByToken_NoLongerYours(t *testing.T) {
 				lost("free", 0, "expired or was released")
 				lost("own", mustLock(t, c, "own", "v").Token, "not detached")
 				lost("attached", mustLock(t, other, "attached", "v").Token, "not detached")
-				lost("s/.slots/#0", must(t, other.Semaphore("s", 1).Lock(ctx, "v")).Token, "not detached")
+				lost("s/.slots/#0", must(t, other.Semaphore("s", 1).TryLock(ctx, "v")).Token, "not detached")
 
 				old := mustDetach(t, other, "a", time.Minute)
 				time.Sleep(61 * time.Second)

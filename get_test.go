@@ -111,8 +111,8 @@ func TestHolder(t *testing.T) {
 
 		r := mustLock(t, other, "a", "holder")
 		mustLock(t, other, "a/b", "below")
-		must(t, other.Semaphore("s", 1).Lock(ctx, "slot"))
-		must(t, other.WriteLock("w").Lock(ctx, "writer"))
+		must(t, other.Semaphore("s", 1).TryLock(ctx, "slot"))
+		must(t, other.WriteLock("w").TryLock(ctx, "writer"))
 		all, err := c.Holders(ctx, "")
 		require.NoError(t, err)
 		require.Len(t, all, 4)

@@ -68,8 +68,8 @@ func TestHugeNamesAndValues(t *testing.T) {
 			requireTooLarge(what, calls[what](c, huge, "v"), locker.ErrInvalidName)
 		}
 		requireTooLarge("Lock", calls["Lock"](c, "n", huge[1:]), locker.ErrInvalidValue)
-		requireTooLarge("Semaphore", c.Semaphore("n", 1).Lock(t.Context(), huge).Err, locker.ErrInvalidValue)
-		requireTooLarge("RWLock", c.WriteLock("n").Lock(t.Context(), huge).Err, locker.ErrInvalidValue)
+		requireTooLarge("Semaphore", c.Semaphore("n", 1).TryLock(t.Context(), huge).Err, locker.ErrInvalidValue)
+		requireTooLarge("RWLock", c.WriteLock("n").TryLock(t.Context(), huge).Err, locker.ErrInvalidValue)
 	})
 }
 
@@ -212,7 +212,7 @@ func TestReusedStrings(t *testing.T) {
 		"ReadLock": func(t *testing.T, r webRequest) {
 			lock := r.client.ReadLock(r.name)
 			r.reuse()
-			must(t, lock.Lock(r.ctx, "user-1"))
+			must(t, lock.TryLock(r.ctx, "user-1"))
 			r.requireHeld(t)
 		},
 		"a second waiter outlives the first": func(t *testing.T, r webRequest) {
@@ -232,11 +232,11 @@ func TestReusedStrings(t *testing.T) {
 		"TryDo": reuseAfterRefusal(func(r webRequest) error {
 			return errOf(r.client.TryDo(r.ctx, r.name, r.value, notLocked))
 		}),
-		"Semaphore.Lock": reuseAfterRefusal(func(r webRequest) error {
-			return r.client.Semaphore(r.name, 1).Lock(r.ctx, r.value).Err
+		"Semaphore.TryLock": reuseAfterRefusal(func(r webRequest) error {
+			return r.client.Semaphore(r.name, 1).TryLock(r.ctx, r.value).Err
 		}),
-		"RWLock.Lock": reuseAfterRefusal(func(r webRequest) error {
-			return r.client.WriteLock(r.name).Lock(r.ctx, r.value).Err
+		"RWLock.TryLock": reuseAfterRefusal(func(r webRequest) error {
+			return r.client.WriteLock(r.name).TryLock(r.ctx, r.value).Err
 		}),
 
 		"Do":   reuseDuringWait(func(r webRequest) error { return r.client.Do(r.ctx, r.name, r.value, r.work) }),
@@ -348,8 +348,8 @@ func (r webRequest) newRival(t *testing.T) locker.Client {
 	t.Helper()
 	rival := r.server.NewClient()
 	mustLock(t, rival, "id-1", "rival")
-	must(t, rival.Semaphore("id-1", 1).Lock(r.ctx, "rival"))
-	must(t, rival.WriteLock("id-1").Lock(r.ctx, "rival"))
+	must(t, rival.Semaphore("id-1", 1).TryLock(r.ctx, "rival"))
+	must(t, rival.WriteLock("id-1").TryLock(r.ctx, "rival"))
 	return rival
 }
 

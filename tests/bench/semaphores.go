@@ -107,14 +107,14 @@ func overloadSemaphore(etcd clientv3.Config, replicas []locker.Client, slots int
 // fanOuts measures how long simultaneous calls take to get free slots. The baseline is try-locks,
 // which each send their own request.
 func fanOuts() {
-	header("cluster", "calls", "slots", "`LockWait`, ms", "`Lock`, ms")
+	header("cluster", "calls", "slots", "`LockWait`, ms", "`TryLock`, ms")
 	onClusters(func(cluster string, etcd clientv3.Config) {
 		client := newLocker(etcd)
 		for _, c := range []struct{ calls, slots int }{{80, 200}, {700, 1000}} {
 			var waits, tries []float64
 			for range fullOrQuick(9, 1) {
 				waits = append(waits, fanOut(client.Semaphore(newName(), c.slots).LockWait, c.calls))
-				tries = append(tries, fanOut(client.Semaphore(newName(), c.slots).Lock, c.calls))
+				tries = append(tries, fanOut(client.Semaphore(newName(), c.slots).TryLock, c.calls))
 			}
 			row(cluster, fmt.Sprint(c.calls), fmt.Sprint(c.slots), cell(median(waits), 0), cell(median(tries), 0))
 		}

@@ -78,7 +78,7 @@ var calls = []call{
 		return untilFree(err)
 	}},
 
-	{name: "Semaphore.Lock", use: holding(trySlot)},
+	{name: "Semaphore.TryLock", use: holding(trySlot)},
 	{name: "Semaphore.LockWait", rival: slot, use: holding(slotWait)},
 	{name: "Semaphore.Do", rival: slot, use: func(u *use) error {
 		return u.Semaphore(u.name, 1).Do(u.ctx, ours, u.workInSlot)
@@ -87,7 +87,7 @@ var calls = []call{
 		return ran(u.Semaphore(u.name, 1).TryDo(u.ctx, ours, u.workInSlot))
 	}},
 
-	{name: "RWLock.Lock to read", use: holding(tryRead)},
+	{name: "RWLock.TryLock to read", use: holding(tryRead)},
 	{name: "RWLock.LockWait to read", rival: write, use: holding(readWait)},
 	{name: "RWLock.Do to write", rival: read, use: func(u *use) error {
 		return u.WriteLock(u.name).Do(u.ctx, ours, u.work)
@@ -151,11 +151,11 @@ func TestEveryMethodHasARow(t *testing.T) {
 func plainLock(u *use) locker.Report { return u.Lock(u.name, ours, nil) }
 func tryLock(u *use) locker.Report   { return u.TryLock(u.ctx, u.name, ours) }
 func lockWait(u *use) locker.Report  { return u.LockWait(u.ctx, u.name, ours, nil) }
-func trySlot(u *use) locker.Report   { return u.Semaphore(u.name, 1).Lock(u.ctx, ours) }
+func trySlot(u *use) locker.Report   { return u.Semaphore(u.name, 1).TryLock(u.ctx, ours) }
 func slotWait(u *use) locker.Report  { return u.Semaphore(u.name, 1).LockWait(u.ctx, ours) }
-func tryRead(u *use) locker.Report   { return u.ReadLock(u.name).Lock(u.ctx, ours) }
+func tryRead(u *use) locker.Report   { return u.ReadLock(u.name).TryLock(u.ctx, ours) }
 func readWait(u *use) locker.Report  { return u.ReadLock(u.name).LockWait(u.ctx, ours) }
-func tryWrite(u *use) locker.Report  { return u.WriteLock(u.name).Lock(u.ctx, ours) }
+func tryWrite(u *use) locker.Report  { return u.WriteLock(u.name).TryLock(u.ctx, ours) }
 
 // These functions acquire a lock for its rival.
 

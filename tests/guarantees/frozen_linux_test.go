@@ -115,9 +115,9 @@ func waitForLocks(t *testing.T) {
 	trying := newDistantClient(t, 20*time.Millisecond)
 	for what, try := range map[string]func() locker.Report{
 		"TryLock":   func() locker.Report { return trying.TryLock(ctx, shared+"-try", "value") },
-		"Semaphore": func() locker.Report { return trying.Semaphore(shared+"-slot", 1).Lock(ctx, "value") },
-		"ReadLock":  func() locker.Report { return trying.ReadLock(shared+"-read").Lock(ctx, "value") },
-		"WriteLock": func() locker.Report { return trying.WriteLock(shared+"-write").Lock(ctx, "value") },
+		"Semaphore": func() locker.Report { return trying.Semaphore(shared+"-slot", 1).TryLock(ctx, "value") },
+		"ReadLock":  func() locker.Report { return trying.ReadLock(shared+"-read").TryLock(ctx, "value") },
+		"WriteLock": func() locker.Report { return trying.WriteLock(shared+"-write").TryLock(ctx, "value") },
 	} {
 		for range 3 {
 			working.Go(func() {

@@ -78,7 +78,7 @@ func TestBusy_AfterAStall(t *testing.T) {
 		replicas := a.connect(31, roundTrip)
 		stalled := replicas[0]
 		for range a.slots {
-			require.True(a.t, stalled.Semaphore("api", a.slots).Lock(a.t.Context(), "stalled").Held())
+			require.True(a.t, stalled.Semaphore("api", a.slots).TryLock(a.t.Context(), "stalled").Held())
 		}
 
 		time.AfterFunc(apiWait/4, func() { stalled.Close() })
@@ -228,7 +228,7 @@ func TestBusy_TryLocksBesideABurst(t *testing.T) {
 	s := api{slots: 1000, work: time.Second}.mean(t, 2 /* runs */, func(a *api) service {
 		replica := a.connect(1, apiRoundTrip)[0]
 		for range a.slots / 2 {
-			require.True(a.t, replica.Semaphore("api", a.slots).Lock(a.t.Context(), "held").Held())
+			require.True(a.t, replica.Semaphore("api", a.slots).TryLock(a.t.Context(), "held").Held())
 		}
 
 		waits, tries := a.newTraffic(do), a.newTraffic(tryDo)

@@ -77,9 +77,9 @@ func (u *user) doRW(ctx context.Context, lock locker.RWLock, c rwCall, done func
 	f.checkQuietReturn(c.mode, err)
 }
 
-// holdRW holds the read-write lock with LockWait or Lock. done stops timing the acquisition.
+// holdRW holds the read-write lock with LockWait or TryLock. done stops timing the acquisition.
 func (u *user) holdRW(ctx context.Context, lock locker.RWLock, c rwCall, done func()) {
-	acquire := lock.Lock
+	acquire := lock.TryLock
 	if c.waits {
 		acquire = lock.LockWait
 	}

@@ -32,7 +32,7 @@ func (u *user) useSemaphore() {
 	u.awaitSlot(sem, names, value)
 }
 
-// trySlot acquires a slot with Lock or TryDo, which don't wait.
+// trySlot acquires a slot with TryLock or TryDo, which don't wait.
 func (u *user) trySlot(sem locker.Semaphore, names []string, value string) {
 	began := time.Now()
 
@@ -49,8 +49,8 @@ func (u *user) trySlot(sem locker.Semaphore, names []string, value string) {
 		return
 	}
 
-	done := u.within("Semaphore.Lock", u.client, u.timeout)
-	r := sem.Lock(context.Background(), value)
+	done := u.within("Semaphore.TryLock", u.client, u.timeout)
+	r := sem.TryLock(context.Background(), value)
 	done()
 	u.checkSlotTry(names, value, began, r.Msg == locker.Success, r.Err)
 	u.useSlot(r, names, value)

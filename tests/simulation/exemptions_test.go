@@ -100,15 +100,15 @@ var (
 		"the goroutine that tells a holder of an expired lease may be delayed twice, by up to 5 ms")
 	keyTakenAway = newExemption("key taken away", documentedIn("ErrLost"),
 		"an external writer removed the key during the call, or just after a handoff before it")
-	deletedDoor = newExemption("deleted door", documentedIn("RWLock.Lock"),
+	deletedDoor = newExemption("deleted door", documentedIn("RWLock.TryLock"),
 		"a writer that is checking for readers blocks its client's other writers, even if an external writer has removed its key")
 	shortWait = newExemption("short wait", documentedIn("ErrNoAnswer"),
 		"a wait of up to eight round trips may end before the call has found the lock held")
 	callersInTurn = newExemption("callers in turn", documentedIn("Semaphore.LockWait"),
 		"a client's callers of a semaphore take turns even if slots are free")
-	rewrittenCaller = newExemption("rewritten caller", documentedIn("RWLock.Lock"),
+	rewrittenCaller = newExemption("rewritten caller", documentedIn("RWLock.TryLock"),
 		"a reader or writer that rewrites its key after a resend is both earlier and later than its rival; see TestRWLock_LostResponseRejectsBoth")
-	chainOfRejection = newExemption("chain of rejections", documentedIn("RWLock.Lock"),
+	chainOfRejection = newExemption("chain of rejections", documentedIn("RWLock.TryLock"),
 		"a rejected call's key rejects the next call; see TestRWLock_RefusalsOutlastTheHolder")
 )
 

@@ -32,7 +32,7 @@ func TestReaders_StartTogether(t *testing.T) {
 		t, ctx := a.t, a.t.Context()
 		clients := a.connect(102, apiRoundTrip)
 		holder, writer, readers := clients[0], clients[1], clients[2:]
-		held := holder.WriteLock("catalog").Lock(ctx, "holder")
+		held := holder.WriteLock("catalog").TryLock(ctx, "holder")
 		require.True(t, held.Held())
 
 		var running sync.WaitGroup
@@ -157,7 +157,7 @@ func TestReaders_AfterALongWrite(t *testing.T) {
 				api{wait: time.Second, unlimited: c.hangUp}.run(t, run, func(a *api) {
 					t := a.t
 					replicas := a.connect(c.replicas, c.roundTrip)
-					held := a.connect(1, c.roundTrip)[0].WriteLock("catalog").Lock(t.Context(), "migration")
+					held := a.connect(1, c.roundTrip)[0].WriteLock("catalog").TryLock(t.Context(), "migration")
 					require.True(t, held.Held())
 					writeEnd := time.Now().Add(writeTime)
 
@@ -216,7 +216,7 @@ func TestReaders_BesideShortLimits(t *testing.T) {
 			clients := a.connect(3, roundTrip)
 			holder, writer, replica := clients[0], clients[1], clients[2]
 			ahead := a.connect(1, 2*roundTrip)[0] // keeps the door for long enough to be joined
-			held := holder.WriteLock("catalog").Lock(ctx, "holder")
+			held := holder.WriteLock("catalog").TryLock(ctx, "holder")
 			require.True(t, held.Held())
 
 			var running sync.WaitGroup

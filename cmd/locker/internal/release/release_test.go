@@ -130,7 +130,7 @@ func TestTakeAway_OverwriteWithAnUnknownOutcome(t *testing.T) {
 func addReaders(t *testing.T, server *lockertest.Server, n int) []state.Holder {
 	t.Helper()
 	for range n {
-		require.True(t, server.NewClient().ReadLock("doc").Lock(t.Context(), "reader").Held())
+		require.True(t, server.NewClient().ReadLock("doc").TryLock(t.Context(), "reader").Held())
 	}
 
 	c := new(connect.Settings).NewConn(server.NewClient())

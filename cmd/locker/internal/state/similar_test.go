@@ -16,7 +16,7 @@ func TestNamesContaining_NoDuplicates(t *testing.T) {
 		client := lockertest.NewServer(t).NewClient()
 		require.True(t, client.Lock("db", "alice", nil).Held())
 		require.True(t, client.Lock("db-2", "alice", nil).Held())
-		require.True(t, client.ReadLock("db").Lock(t.Context(), "alice").Held())
+		require.True(t, client.ReadLock("db").TryLock(t.Context(), "alice").Held())
 
 		c := new(connect.Settings).NewConn(client)
 		require.Equal(t, []string{"db", "db-2"}, namesContaining(c, "db"))
