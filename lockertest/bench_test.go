@@ -43,6 +43,35 @@ func BenchmarkPair(b *testing.B) {
 	})
 }
 
+// BenchmarkTryLock acquires and releases each kind of lock, and then tries it while the same client
+// holds it. Only a writer needs a request to find that out.
+func BenchmarkTryLock(b *testing.B) {
+	c := lockertest.New(b)
+	for kind, try := range map[string]func(context.Context, string) locker.Report{
+		"plain":  func(ctx context.Context, value string) locker.Report { return c.TryLock(ctx, "name", value) },
+		"slot":   c.Semaphore("name", 1).TryLock,
+		"writer": c.WriteLock("name").TryLock,
+	} {
+		b.Run(kind+"/free", func(b *testing.B) {
+			b.ReportAllocs()
+			for b.Loop() {
+				require.NoError(b, try(b.Context(), "1").Unlock())
+			}
+		})
+
+		b.Run(kind+"/held", func(b *testing.B) {
+			held := try(b.Context(), "1")
+			b.ReportAllocs()
+			for b.Loop() {
+				if try(b.Context(), "2").Msg != locker.Fail {
+					b.Fatal("the lock has two holders")
+				}
+			}
+			require.NoError(b, held.Unlock())
+		})
+	}
+}
+
 // BenchmarkDrain lets each holder release its lock on a client whose context is canceled. The cost
 // per name should be about the same at both sizes.
 func BenchmarkDrain(b *testing.B) {
