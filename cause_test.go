@@ -59,7 +59,7 @@ type cancelable struct {
 // cancelables omits the methods of Semaphore and RWLock that only add a callback to one of these.
 var cancelables = map[string]cancelable{
 	"TryLock": {behind: []string{"lock"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.TryLock(ctx, "a", "v"))
+		return tried(c.TryLock(ctx, "a", "v"))
 	}},
 	"LockWait": {behind: []string{"lock"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.LockWait(ctx, "a", "v", nil))
@@ -85,19 +85,19 @@ var cancelables = map[string]cancelable{
 		})
 	}},
 	"Semaphore.TryLock": {behind: []string{"slot"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.Semaphore("a", 2).TryLock(ctx, "v"))
+		return tried(c.Semaphore("a", 2).TryLock(ctx, "v"))
 	}},
 	"Semaphore.LockWait": {behind: []string{"slot"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.Semaphore("a", 1).LockWait(ctx, "v"))
 	}},
 	"ReadLock.TryLock": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.ReadLock("a").TryLock(ctx, "v"))
+		return tried(c.ReadLock("a").TryLock(ctx, "v"))
 	}},
 	"ReadLock.LockWait": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.ReadLock("a").LockWait(ctx, "v"))
 	}},
 	"WriteLock.TryLock": {behind: []string{"writer"}, call: func(ctx context.Context, c *canceler) error {
-		return unlocked(c.WriteLock("a").TryLock(ctx, "v"))
+		return tried(c.WriteLock("a").TryLock(ctx, "v"))
 	}},
 	"WriteLock.LockWait": {behind: []string{"reader", "writer"}, call: func(ctx context.Context, c *canceler) error {
 		return unlocked(c.WriteLock("a").LockWait(ctx, "v"))

@@ -59,7 +59,7 @@ func TestDetach_OutlivesTheClient(t *testing.T) {
 		close(quit)
 		kinds := []locker.EventKind{(<-events).Kind, (<-events).Kind}
 		require.Equal(t, []locker.EventKind{locker.Acquired, locker.Released}, kinds)
-		require.Equal(t, locker.Fail, c.TryLock(t.Context(), "a", "again").Msg)
+		requireContended(t, c.TryLock(t.Context(), "a", "again"))
 
 		stats := c.Stats()
 		require.Equal(t, [3]int64{0, 1, 0}, [3]int64{int64(stats.Held), stats.Released, stats.LostKey})

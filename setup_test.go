@@ -2,6 +2,7 @@ package locker_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -236,6 +237,33 @@ func requireDenied(t *testing.T, err error) (holder string) {
 	require.ErrorAs(t, err, &denied)
 	require.NotErrorIs(t, err, locker.ErrNoAnswer)
 	return denied.Holder()
+}
+
+// isContention reports whether err is a LockDenied and nothing else.
+func isContention(err error) bool {
+	denied, ok := errors.AsType[locker.LockDenied](err)
+	interrupted := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
+	return ok && !interrupted && err.Error() == denied.Error()
+}
+
+// requireContended checks that a TryLock found the lock held, and returns the holder's value.
+func requireContended(t *testing.T, r locker.Report) (holder string) {
+	t.Helper()
+	err := reportErr(r)
+	require.True(t, isContention(err), "the error is %v", err)
+	return requireDenied(t, err)
+}
+
+// tried releases the lock that a TryLock acquired, if any. It returns nil if the call succeeded or
+// reported contention.
+func tried(r locker.Report) error {
+	if r.Msg == locker.Success {
+		return unlocked(r)
+	}
+	if isContention(r.Err) {
+		return nil
+	}
+	return cmp.Or(r.Err, errors.New("TryLock failed without an error"))
 }
 
 // acquirers are the blocking ways to acquire something named "a".

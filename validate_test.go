@@ -228,15 +228,15 @@ func TestReusedStrings(t *testing.T) {
 			r.requireHeld(t)
 		},
 
-		"TryLock": reuseAfterRefusal(func(r webRequest) error { return r.client.TryLock(r.ctx, r.name, r.value).Err }),
+		"TryLock": reuseAfterDenial(func(r webRequest) locker.Report { return r.client.TryLock(r.ctx, r.name, r.value) }),
 		"TryDo": reuseAfterRefusal(func(r webRequest) error {
 			return errOf(r.client.TryDo(r.ctx, r.name, r.value, notLocked))
 		}),
-		"Semaphore.TryLock": reuseAfterRefusal(func(r webRequest) error {
-			return r.client.Semaphore(r.name, 1).TryLock(r.ctx, r.value).Err
+		"Semaphore.TryLock": reuseAfterDenial(func(r webRequest) locker.Report {
+			return r.client.Semaphore(r.name, 1).TryLock(r.ctx, r.value)
 		}),
-		"RWLock.TryLock": reuseAfterRefusal(func(r webRequest) error {
-			return r.client.WriteLock(r.name).TryLock(r.ctx, r.value).Err
+		"RWLock.TryLock": reuseAfterDenial(func(r webRequest) locker.Report {
+			return r.client.WriteLock(r.name).TryLock(r.ctx, r.value)
 		}),
 
 		"Do":   reuseDuringWait(func(r webRequest) error { return r.client.Do(r.ctx, r.name, r.value, r.work) }),
@@ -378,6 +378,21 @@ func reuseAfterRefusal(call func(webRequest) error) reuseTest {
 		event := <-r.events
 		require.Equal(t, locker.Refused, event.Kind)
 		require.Equal(t, "id-1", event.Name)
+	}
+}
+
+// reuseAfterDenial is like reuseAfterRefusal for TryLock, and checks its error too.
+func reuseAfterDenial(call func(webRequest) locker.Report) reuseTest {
+	return func(t *testing.T, r webRequest) {
+		var report locker.Report
+		checkEvent := reuseAfterRefusal(func(r webRequest) error {
+			report = call(r)
+			return nil
+		})
+		checkEvent(t, r)
+
+		requireContended(t, report)
+		require.ErrorContains(t, report.Err, `"id-1"`)
 	}
 }
 

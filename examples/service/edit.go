@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -33,44 +34,35 @@ func (s *shop) beginEdit(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	ctx := r.Context()
 	name := orderLock(r.PathValue("id"))
-	token, ok, err := acquireDetached(ctx, s.locks, name, user, editTTL)
+	token, err := acquireDetached(r.Context(), s.locks, name, user, editTTL)
 
+	var denied locker.LockDenied
 	switch {
 	case errors.Is(err, locker.ErrInvalidName), errors.Is(err, locker.ErrInvalidValue):
 		http.Error(w, err.Error(), http.StatusBadRequest)
+	case errors.As(err, &denied):
+		holder := cmp.Or(denied.Holder(), "someone else")
+		http.Error(w, "the order is locked by "+holder, http.StatusConflict)
 	case err != nil:
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
-	case !ok:
-		http.Error(w, "the order is locked by "+s.describeHolder(ctx, name), http.StatusConflict)
 	default:
 		w.WriteHeader(http.StatusCreated)
 		fmt.Fprintln(w, token)
 	}
 }
 
-// describeHolder names the holder of a lock for an error message.
-func (s *shop) describeHolder(ctx context.Context, name string) string {
-	holder, err := s.locks.Holder(ctx, name)
-	if err != nil {
-		return "someone else" // the holder has just left, or etcd has stopped responding
-	}
-	return holder.Value
-}
-
-// acquireDetached acquires a lock that expires after ttl. ok is false if the lock is already held.
+// acquireDetached acquires a lock that expires after ttl, and returns its token.
 func acquireDetached(
 	ctx context.Context, client locker.Client, name, user string, ttl time.Duration,
-) (token int64, ok bool, err error) {
+) (token int64, err error) {
 	report := client.TryLock(ctx, name, user)
-	if report.Msg != locker.Success {
-		return 0, false, report.Err // nil if the lock is already held
+	if report.Err != nil {
+		return 0, report.Err // a LockDenied if the lock is already held
 	}
 	defer report.Unlock() // in case Detach rejects the TTL; does nothing once the lock is detached
 
-	token, err = report.Detach(ctx, ttl)
-	return token, err == nil, err
+	return report.Detach(ctx, ttl)
 }
 
 // extendEdit restarts the TTL of an edit lock.

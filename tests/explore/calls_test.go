@@ -92,13 +92,19 @@ var calls = []call{
 
 func tryLock(u *user) locker.Report   { return u.client.Lock(lock, u.name, nil) }
 func lockWait(u *user) locker.Report  { return u.client.LockWait(u.ctx, lock, u.name, nil) }
-func tryRead(u *user) locker.Report   { return u.client.ReadLock(lock).TryLock(u.ctx, u.name) }
 func readWait(u *user) locker.Report  { return u.client.ReadLock(lock).LockWait(u.ctx, u.name) }
-func tryWrite(u *user) locker.Report  { return u.client.WriteLock(lock).TryLock(u.ctx, u.name) }
 func writeWait(u *user) locker.Report { return u.client.WriteLock(lock).LockWait(u.ctx, u.name) }
 
+func tryRead(u *user) locker.Report {
+	return u.checkDenial(u.client.ReadLock(lock).TryLock(u.ctx, u.name))
+}
+
+func tryWrite(u *user) locker.Report {
+	return u.checkDenial(u.client.WriteLock(lock).TryLock(u.ctx, u.name))
+}
+
 func trySlot(u *user) locker.Report {
-	return u.client.Semaphore(lock, u.slots()).TryLock(u.ctx, u.name)
+	return u.checkDenial(u.client.Semaphore(lock, u.slots()).TryLock(u.ctx, u.name))
 }
 
 func slotWait(u *user) locker.Report {

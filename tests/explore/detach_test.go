@@ -64,7 +64,7 @@ func (h *hold) checkReleased(err error) {
 // detachOrTamper detaches the lock and leaves it to expire. If the lock has an attached holder, it
 // tries that holder's token instead, which must not work.
 func detachOrTamper(u *user) {
-	r := u.client.TryLock(u.ctx, lock, u.name)
+	r := u.checkDenial(u.client.TryLock(u.ctx, lock, u.name))
 	u.detach(r)
 
 	alreadyHeld := r.Msg != locker.Success && r.Err == nil

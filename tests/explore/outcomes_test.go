@@ -151,6 +151,27 @@ func (u *user) conflicts(other *user) bool {
 	return other != u && !bothRead
 }
 
+// checkDenial checks the result of a TryLock method. It returns r without a LockDenied, because
+// contention needs no fault to explain it.
+//
+// Guarantee: the error is nil only if the call acquired the lock, and a LockDenied comes alone.
+func (u *user) checkDenial(r locker.Report) locker.Report {
+	if (r.Msg == locker.Success) != (r.Err == nil) {
+		u.broken("%s of %s returned %s with the error %v", u.call.name, u.name, r.Msg, r.Err)
+	}
+
+	denied, ok := errors.AsType[locker.LockDenied](r.Err)
+	if !ok {
+		return r
+	}
+	interrupted := errors.Is(r.Err, context.Canceled) || errors.Is(r.Err, context.DeadlineExceeded)
+	if interrupted || r.Err.Error() != denied.Error() {
+		u.broken("%s of %s reported both contention and another error: %v", u.call.name, u.name, r.Err)
+	}
+	r.Err = nil
+	return r
+}
+
 // returned checks that a call returned in time, and that a fault explains its error, if any. ran
 // reports whether the user held the lock.
 func (u *user) returned(ran bool, err error) {

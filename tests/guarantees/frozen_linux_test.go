@@ -123,9 +123,13 @@ func waitForLocks(t *testing.T) {
 			working.Go(func() {
 				for running.Err() == nil {
 					r := try()
-					assert.NoError(t, r.Err, "try-lock: %s", what)
 					if r.Msg == locker.Success {
+						assert.NoError(t, r.Err, "try-lock: %s", what)
 						assert.NoError(t, r.Unlock(), "release: %s", what)
+					} else {
+						var denied locker.LockDenied
+						assert.ErrorAs(t, r.Err, &denied, "try-lock: %s", what)
+						assert.EqualError(t, r.Err, denied.Error(), "try-lock: %s", what)
 					}
 					time.Sleep(10 * time.Millisecond) // some try-locks return without a request
 				}

@@ -94,6 +94,7 @@ func (u *user) tryLock(name, value string) locker.Report {
 	c := u.beginCall(context.Background(), "TryLock")
 	r := u.client.TryLock(c.ctx, name, value)
 	c.end()
+	r = u.checkDenial(r)
 
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -85,6 +85,9 @@ func (u *user) holdRW(ctx context.Context, lock locker.RWLock, c rwCall, done fu
 	}
 	r := acquire(ctx, c.value)
 	done()
+	if !c.waits {
+		r = u.checkDenial(r)
+	}
 	if r.Msg != locker.Success {
 		u.rwFailed(c, r.Err)
 		return

@@ -52,6 +52,7 @@ func (u *user) trySlot(sem locker.Semaphore, names []string, value string) {
 	done := u.within("Semaphore.TryLock", u.client, u.timeout)
 	r := sem.TryLock(context.Background(), value)
 	done()
+	r = u.checkDenial(r)
 	u.checkSlotTry(names, value, began, r.Msg == locker.Success, r.Err)
 	u.useSlot(r, names, value)
 }

@@ -228,7 +228,7 @@ func TestCheckMove_Janitor(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), latency/2)
 			defer cancel()
 			abandoned := c.TryLock(ctx, "a", "unacknowledged")
-			require.Error(t, abandoned.Err)
+			require.ErrorIs(t, abandoned.Err, context.DeadlineExceeded)
 			time.Sleep(latency)
 
 			r := c.Lock("a", "v", nil)

@@ -1,6 +1,7 @@
 package simulation
 
 import (
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -8,10 +9,32 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/PumpkinSeed/locker"
 )
 
 // A try-lock is rejected if it fails without an error, which claims that the lock is already held.
-// Any rejection is accepted if a backup was restored during the try-lock.
+// For a TryLock method, that is the error that [user.checkDenial] leaves. Any rejection is accepted
+// if a backup was restored during the try-lock.
+
+// checkDenial checks that a TryLock method has an error unless it acquired the lock, and that a
+// LockDenied comes alone. It returns r without a LockDenied, for the rules that all try-locks
+// share. It locks u.mu.
+func (u *user) checkDenial(r locker.Report) locker.Report {
+	if (r.Msg == locker.Success) != (r.Err == nil) {
+		u.fail("client %s: TryLock returned %s with the error %v", u.client.name, r.Msg, r.Err)
+	}
+
+	denied, ok := errors.AsType[locker.LockDenied](r.Err)
+	if !ok {
+		return r
+	}
+	if isContextErr(r.Err) || r.Err.Error() != denied.Error() {
+		u.fail("client %s: TryLock reported both contention and another error: %v", u.client.name, r.Err)
+	}
+	r.Err = nil
+	return r
+}
 
 // maxSilence returns how long a client may reject try-locks after it last heard from etcd.
 func (s *simulation) maxSilence() time.Duration { return s.timeout + grace }
