@@ -12,8 +12,8 @@ const (
 	// pauseCheckInterval is how often the client notes that its process is running.
 	pauseCheckInterval = time.Second
 
-	// maxCheckGap is the longest gap between two checks that doesn't count as a pause.
-	maxCheckGap = 2 * pauseCheckInterval
+	// MaxUndetectedPause is the longest gap between two checks that doesn't count as a pause.
+	MaxUndetectedPause = 2 * pauseCheckInterval
 
 	// pauseRecovery is how long the client needs after a pause to get responses from etcd again. It
 	// may have to detect an unresponsive connection and open a new one.
@@ -97,7 +97,7 @@ func (d *pauseDetector) lastPause() (began, ended time.Time) {
 	}
 
 	now := time.Now()
-	if now.Sub(d.lastRunning) > maxCheckGap {
+	if now.Sub(d.lastRunning) > MaxUndetectedPause {
 		d.began = d.lastRunning
 		d.ended = now
 	}
