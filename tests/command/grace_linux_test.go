@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
@@ -79,6 +80,52 @@ func TestGrace_NoReprieve(t *testing.T) {
 	l.awaitExit(t)
 	require.Equal(t, exitLost, p.status(t))
 	require.Contains(t, p.all(t), "not renewed in time")
+}
+
+// If a pause leaves the lease less than the grace period, the message names the pause, and etcd's
+// last error if there is one.
+func TestGrace_AfterAPause(t *testing.T) {
+	t.Parallel()
+	const message = `(?m)^locker: sh was terminated: the lease was not renewed in time after the process was paused for \d+s`
+
+	// SIGTERM is due 11 s after the last renewal, and the lock is lost after 18 s. The first
+	// keepalive is due after 6.7 s.
+	for name, c := range map[string]struct {
+		pause   time.Duration
+		refuses bool
+		suffix  string
+	}{
+		"etcd has no error": {pause: 11 * time.Second, suffix: `$`},
+		"etcd is down":      {pause: 5 * time.Second, refuses: true, suffix: ` \(last attempt: .+\)$`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			network := etcdtest.NewNetwork(t, machines)
+			l := newLife(t)
+			cmd := exec.Command(program, "run", "-ttl", "20s", "-grace", "7s", etcdtest.NewName(), "--",
+				"sh", "-c", l.script()+"exec sleep 300")
+			cmd.Env = []string{"LOCKER_DEBUG=1"}
+			p := launch(t, cmd, network.Endpoints())
+			l.awaitStart(t)
+
+			if c.refuses {
+				network.Each((*etcdtest.Proxy).Refuse)
+				network.Cut()
+				p.awaitOutput(t, "keepalive failed")
+			}
+			p.signal(t, unix.SIGSTOP)
+			time.Sleep(c.pause)
+			if !c.refuses {
+				network.Hold() // or a keepalive may save the run as it resumes
+			}
+			p.signal(t, unix.SIGCONT)
+
+			l.awaitExit(t)
+			network.Heal() // lets the release finish
+			require.Equal(t, exitLost, p.status(t))
+			require.Regexp(t, message+c.suffix, p.all(t))
+		})
+	}
 }
 
 // A program gets one SIGTERM and the grace period, even if the shell that started it exits
