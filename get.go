@@ -10,8 +10,9 @@ import (
 )
 
 // Get returns the current value of the named lock, whichever client holds it. If the lock is free,
-// Get returns a [LockNotFound] error. To pass a context or get the fencing token, use
-// [Client.Holder].
+// Get returns a [LockNotFound] error. During a forced release, the value is "locker release on
+// HOST:PID", so validate it before you dial or parse it. To pass a context or get the fencing
+// token, use [Client.Holder].
 func (c Client) Get(name string) (string, error) {
 	name = own(name)
 	if err := c.checkName(context.Background(), name); err != nil {
@@ -56,8 +57,8 @@ type Holder struct {
 	// [Client.Get] and [Client.Follow].
 	Name string
 
-	// Value is the value that the holder set. It is "" if the lock is free, as when a waiter is
-	// about to acquire it.
+	// Value is the value that the holder set, or "locker release on HOST:PID" during a forced
+	// release. It is "" if the lock is free, as when a waiter is about to acquire it.
 	Value string
 
 	// Token is the holder's fencing token, or 0 if the lock is free.
@@ -101,8 +102,8 @@ type Waiter struct {
 }
 
 // Holder returns the current holder of a lock, including its fencing token, or [LockNotFound] if
-// the lock is free. It reads a single key, so Waiters is always empty; use [Client.Holders] to see
-// the queue.
+// the lock is free. During a forced release, that holder is the operator; see [Holder.Value]. The
+// call reads a single key, so Waiters is always empty; use [Client.Holders] to see the queue.
 func (c Client) Holder(ctx context.Context, name string) (Holder, error) {
 	name = own(name)
 	if err := c.checkRequest(ctx, name); err != nil {

@@ -9,7 +9,8 @@ import (
 
 // Lead runs a leader election among all clients that call it with the same name. It blocks until
 // this client acquires the lock, then calls fn, which acts as the leader until it returns. If value
-// identifies this replica, other clients can find the leader with [Client.Get] or [Client.Follow].
+// identifies this replica, other clients can find the leader with [Client.Get] or [Client.Follow],
+// except during a forced release, when they see "locker release on HOST:PID".
 //
 // fn's context is canceled when the lock is lost, ctx is done, or the client is closed. If fn
 // returns while the lock is still held, Lead releases the lock and returns fn's error. If fn
